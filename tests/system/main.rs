@@ -39,6 +39,7 @@ mod differential;
 mod disks;
 mod drains;
 mod endings;
+mod environments;
 mod execs;
 mod faults;
 mod file_semantics;

@@ -1,4 +1,4 @@
-//! Placed jobs that are executed at their destination: they start as they would at home, in environments that earlier jobs have warmed.
+//! Placed jobs that are executed at their destination: they start as they would at home, in seats that earlier jobs have left.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -13,10 +13,24 @@ pub struct Placement {
     pub unstarted: Option<Unstarted>,
     /// The job is held before its first instruction, so its program will query the destination's CPU. CRIU may move it all the same.
     pub precedes_program: bool,
-    /// An idle environment there that the job may take, by the group number of its first job. Only for a job that is executed.
+    /// An idle seat there that the job may take, by the group number of its first job. Only for a job that is executed.
     pub environment: Option<u64>,
     /// The result of a recent comparison of directories. If it is set, the offer follows without another one.
     pub trees: Option<Vec<Tree>>,
+    /// It is a message of its own, which follows if both nodes have
+    /// [`Capability::Environments`](mosix_wire::capabilities::Capability::Environments).
+    #[serde(skip)]
+    pub sharing: Sharing,
+}
+
+/// What a job may share with others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Sharing {
+    /// The jobs with the same key may share an environment. `None`: this one needs a file server of its own.
+    pub key: Option<u64>,
+    /// It is no job of a burst, so no other job will want its seat.
+    pub is_balanced: bool,
 }
 
 /// The body of a job that has run no instruction of its program. The destination executes it again, so no body stream follows.

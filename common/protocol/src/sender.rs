@@ -141,16 +141,33 @@ impl<M: Serialize> Queue<M> {
     ///
     /// # Errors
     /// The stream is lost, or a message cannot be encoded.
-    pub async fn write(mut self, stream: impl AsyncWrite + Unpin + 'static, keepalive: M, interval: Duration) -> Result<(), FrameError> {
+    pub async fn write(self, stream: impl AsyncWrite + Unpin + 'static, keepalive: M, interval: Duration) -> Result<(), FrameError> {
+        self.write_beside(stream, keepalive, interval, Rc::new(Instant::now().into())).await
+    }
+
+    /// The same for one of several streams whose keepalives stand for each other. `beaten` is the time of the last one.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_beside(
+        mut self,
+        stream: impl AsyncWrite + Unpin + 'static,
+        keepalive: M,
+        interval: Duration,
+        beaten: Rc<Cell<Instant>>,
+    ) -> Result<(), FrameError> {
         *self.shared.stream.borrow_mut() = Some(Box::new(stream));
         self.shared.last.set(Instant::now());
+        let next_beat = |shared: &Shared| shared.last.get().max(beaten.get()) + interval;
         loop {
-            let due = self.shared.last.get() + interval;
+            let due = next_beat(&self.shared);
             let rest = match tokio::time::timeout_at(due.into(), self.unsent.recv()).await {
                 Ok(Some(rest)) => rest?,
                 Ok(None) => break,
-                Err(_) if self.shared.last.get() + interval > due => continue,
+                Err(_) if next_beat(&self.shared) > due => continue,
                 Err(_) => {
+                    // If this stream is blocked, another one beats next time.
+                    beaten.set(Instant::now());
                     self.shared.waiting.update(|waiting| waiting + 1);
                     encode(&keepalive)?
                 }

@@ -40,6 +40,8 @@ pub enum Capability {
     Placements = 13,
     /// As a holder, it delivers the answers of the file stream after the signals and input that a mark names.
     Marks = 14,
+    /// The jobs on a shared connection can share an environment, and a `Sharing` follows each `Placement`.
+    Environments = 15,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -48,7 +50,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::Marks);
+    pub const OWN: Self = Self::up_to(Capability::Environments);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

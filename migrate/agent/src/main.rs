@@ -14,7 +14,9 @@
 //! ```
 //!
 //! The phases of a move are in `migration::restore` and `migration::dump`. A placed job starts by `migration::exec`, and leaves its
-//! `init::environment` to the next one.
+//! `init::seat` to the next one.
+//!
+//! Most guests get home's directories from a further agent, which serves several of them (`files::environment`).
 //!
 //! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 
@@ -36,10 +38,13 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use mosix_protocol::agent::{Setup, Site, ToAgent, Trees, receive};
+use mosix_model::MigrationId;
+use mosix_protocol::agent::extension::Extension;
+use mosix_protocol::agent::{ENVIRONMENT, Setup, Site, ToAgent, Trees, receive};
 use nix::unistd::{close, getpid, getppid};
 
 use files::Home;
@@ -55,9 +60,16 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
-    let (stream, files) = (home_socket()?, own_files());
+    if let [flag, state_dir] = &std::env::args_os().skip(1).collect::<Vec<_>>()[..]
+        && flag == ENVIRONMENT
+    {
+        let home = home_socket()?;
+        return files::environment::serve(control_socket()?, home.context("standard output is not a socket")?, Path::new(state_dir));
+    }
+    let (stream, files, socket) = (home_socket()?, own_files(), environment_socket()?);
     let mut control = control_socket()?;
-    let home = Home { stream, files, shim: control.try_clone()? };
+    let environment = socket.map(|socket| anyhow::Ok((socket, first_job(&mut control)?))).transpose()?;
+    let home = Home { stream, files, shim: control.try_clone()?, environment };
     let (site, first) = site(&mut control)?;
     let (setup, trees) = first_message(first)?;
     launch::start(control, home, setup, trees, site)
@@ -90,14 +102,30 @@ fn home_socket() -> Result<Option<UnixStream>> {
 fn own_files() -> BTreeMap<u16, File> {
     let take = |argument: String| {
         let (number, fd) = argument.split_once([':', '='])?;
-        let (fd, is_inherited) = (fd.parse().ok()?, argument.contains(':'));
+        let (number, fd, is_inherited) = (number.parse().ok()?, fd.parse().ok()?, argument.contains(':'));
         let file = mosix_sys::sys::fd_of(if is_inherited { getpid() } else { getppid() }.as_raw(), fd);
         if is_inherited {
             close(fd).ok()?;
         }
-        Some((number.parse().ok()?, File::from(file.ok()?)))
+        Some((number, File::from(file.ok()?)))
     };
     std::env::args().skip(1).filter_map(take).collect()
+}
+
+fn environment_socket() -> Result<Option<UnixStream>> {
+    let Some(fd) = std::env::args().find_map(|argument| argument.strip_prefix(ENVIRONMENT)?.strip_prefix('=')?.parse().ok()) else {
+        return Ok(None);
+    };
+    let socket = mosix_sys::sys::fd_of(getpid().as_raw(), fd).context("the socket to the environment")?;
+    close(fd)?;
+    Ok(Some(socket.into()))
+}
+
+fn first_job(control: &mut UnixStream) -> Result<MigrationId> {
+    match Extension::of(&receive(control).context("no set-up from mosix-shim")?) {
+        Some(Extension::Joins(id)) => Ok(id),
+        _ => bail!("the first message in an environment must name the job"),
+    }
 }
 
 /// Where the guest is, which an older shim does not say, and the next message.

@@ -10,7 +10,7 @@
 //!
 //! Each lock is a round trip, too, unless it is *delegated* to the guest's node while nobody else has the file open (`delegation.rs`).
 //!
-//! Whole [folder trees](trees) of home are served by the same process and the same stream.
+//! Whole [folder trees](trees) of home are served by an [`environment`], or by the same process and the same stream.
 //!
 //! A guest that has come home needs no trip for its data. [`Server`] has home's files itself: the very descriptions, or for files that are cached elsewhere the
 //! same files opened anew, which the guest's kernel then reads, writes and maps without asking (FUSE passthrough). Only locks are still asked for: so they are
@@ -33,6 +33,7 @@
 //! nothing has run yet, the agent tells which descriptor of which process is which description ([`Placed`]); the server takes a copy of each, by which it
 //! also knows where the guest's own position stands, and whether anybody still has the file.
 
+pub mod environment;
 mod fragments;
 mod holder;
 mod home;
@@ -44,11 +45,13 @@ mod sys;
 pub mod trees;
 
 pub use fragments::Fragments;
+pub use holder::hooks::Hooks;
 pub use holder::mapped_locks::check_mapped_locks;
 pub use holder::maps::is_in_execve;
 pub use holder::mount::{Mount, TREES};
 pub use holder::order::fence::{Fence, Fenced};
-pub use holder::server::{Hooks, Orders, ServedTrees, Server, Shown};
+pub use holder::orders::Orders;
+pub use holder::server::{ServedTrees, Server, Shown};
 pub use holder::shared_descriptors::device::device_at_home;
 pub use holder::shared_descriptors::handles::is_served_file;
 pub use holder::shared_descriptors::pipes::{PIPE_BLOCKS, is_served_pipe, pipe_size, unread_bytes};

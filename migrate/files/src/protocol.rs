@@ -29,7 +29,7 @@ pub const IN_HOME_TREE: i32 = 1 << 28;
 pub const MAX_DELEGATIONS: usize = 4;
 /// Stands for the description in questions that are about none.
 pub const NO_FILE: u16 = u16::MAX;
-/// With [`What::Poll`]: all later questions concern the job to which home has offered this stream's environment.
+/// With [`What::Poll`]: all later questions concern the job to which home has offered this stream's seat.
 pub const NEXT_JOB: u16 = u16::MAX - 1;
 /// Longest message.
 pub const MAX_MESSAGE_BYTES: usize = CHUNK_BYTES as usize + 1024;
@@ -188,6 +188,12 @@ impl What {
         }
     }
 
+    /// Whether home has read the pending changes when it has the answer.
+    #[must_use]
+    pub fn collects_changes(&self) -> bool {
+        matches!(self, Self::Tree(_, call) if !matches!(**call, Call::LockAndCheck { .. } | Call::TestLock { .. }))
+    }
+
     /// Whether it must be sent as [`What::Fragment`]s.
     pub(crate) fn exceeds_frame(&self) -> bool {
         match self {
@@ -283,6 +289,12 @@ impl Answer {
     #[must_use]
     pub fn mark(mark: u64) -> Self {
         Self { id: PUSHED, result: Ok(Done::Offset(mark)) }
+    }
+
+    /// Makes later answers wait until the guest's [environment](crate::environment) has dropped what has changed so far.
+    #[must_use]
+    pub fn refresh() -> Self {
+        Self { id: PUSHED, result: Ok(Done::Nothing) }
     }
 }
 

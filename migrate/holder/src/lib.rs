@@ -6,10 +6,11 @@
 //! |---|---|
 //! | `migration` | the phases of an arrival and of a hop |
 //! | `channels` | pipes and Unix sockets |
-//! | `environment` | the agent, and its reuse for the next job of a burst |
+//! | `environment` | the server of home's directories for several jobs |
 //! | `files` | files that stay at home |
 //! | `network` | the network namespace, and direct connections |
 //! | `processes` | the group, splits, placeholders, proxies and attributes |
+//! | `seat` | the agent, and its reuse for the next job of a burst |
 //!
 //! A process that comes home is [rebuilt in its stub](mosix_home::receive_body). If that is impossible, it becomes a guest of home's own holder.
 
@@ -19,6 +20,7 @@ mod files;
 mod migration;
 mod network;
 mod processes;
+mod seat;
 mod task;
 
 use std::cell::{Cell, RefCell};
@@ -70,6 +72,7 @@ pub struct Host {
     /// Tasks that receive the images of a checkpoint. Their groups run elsewhere, or here as guests.
     copies: RefCell<BTreeMap<u64, Guest>>,
     environments: environment::Environments,
+    seats: seat::Seats,
     /// The newest copies that were complete here and never ran.
     pub never_ran: RefCell<VecDeque<MigrationId>>,
     /// Time until which homes may ask about the copies in `never_ran`.
@@ -85,6 +88,7 @@ impl Host {
             guests: Watched::new(BTreeMap::new(), &node.changed),
             copies: RefCell::default(),
             environments: Default::default(),
+            seats: Default::default(),
             never_ran: RefCell::new(never_ran),
             asked_until: Cell::default(),
             node,

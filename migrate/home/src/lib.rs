@@ -83,7 +83,8 @@ pub struct Home {
     recent_trees: Recent<String, Vec<mosix_protocol::agent::Tree>>,
     /// The programs, by device and inode, whose libraries other nodes have been found to have.
     recent_programs: Recent<(u64, u64), ()>,
-    environments: files::environments::Environments,
+    seats: files::seats::Seats,
+    offered: files::environment::Offered,
     /// File contents that the caches of other nodes have.
     sent: RefCell<mosix_files::node_cache::Sent>,
     /// The same for `/usr`, from its first use on.
@@ -107,7 +108,8 @@ impl Home {
             trees: Comparisons::default(),
             recent_trees: Recent::default(),
             recent_programs: Recent::default(),
-            environments: Default::default(),
+            seats: Default::default(),
+            offered: Default::default(),
             sent: RefCell::default(),
             sent_system: RefCell::default(),
             settling: RefCell::default(),

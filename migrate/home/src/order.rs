@@ -82,13 +82,13 @@ impl Downlink {
         }
     }
 
-    /// Sends a mark if a signal or input lacks one.
+    /// Sends a mark if a signal or input lacks one, and returns the last mark.
     fn mark(&self) -> Option<u64> {
-        self.is_unmarked.take().then(|| {
+        if self.is_unmarked.take() {
             self.last_mark.update(|mark| mark + 1);
             self.messages.send(&ToHolder::Agent(Extension::Mark(self.last_mark.get()).into()));
-            self.last_mark.get()
-        })
+        }
+        Some(self.last_mark.get()).filter(|mark| *mark > 0)
     }
 }
 
@@ -113,9 +113,19 @@ impl Collector {
     /// Sends all signals and input so far to the holder of this `epoch`. Returns the mark for which its next answers must wait.
     pub(crate) async fn collect(&self, epoch: u32) -> Option<u64> {
         self.link(epoch)?;
-        // The first yield polls the inputs, and during the second one their tasks forward the data or queue an event.
+        Self::poll_inputs().await;
+        self.collect_polled(epoch).await
+    }
+
+    /// The first yield polls the inputs of all groups, and during the second one their tasks forward the data or queue an event.
+    pub(crate) async fn poll_inputs() {
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
+    }
+
+    /// As [`Self::collect`], after [`Self::poll_inputs`].
+    pub(crate) async fn collect_polled(&self, epoch: u32) -> Option<u64> {
+        self.link(epoch)?;
         if self.shortcut.get().is_none_or(|direct| direct.stubs.may_have_signals()) {
             let (done, collected) = oneshot::channel();
             let ask = async {
@@ -155,7 +165,7 @@ mod tests {
             tokio::join!(collector.collect(7), busy_deputy).0
         };
         assert_eq!(collect(ToAgent::EndOfInput { id: 1 }).await, Some(1));
-        assert_eq!(collect(ToAgent::Credit { id: 1, bytes: 1 }).await, None);
+        assert_eq!(collect(ToAgent::Credit { id: 1, bytes: 1 }).await, Some(1));
         assert_eq!(collect(ToAgent::Data { id: 1, bytes: vec![0] }).await, Some(2));
         link.send(&ToHolder::Agent(ToAgent::EndOfInput { id: 1 }));
         assert_eq!(collector.collect(6).await, None);

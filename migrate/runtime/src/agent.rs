@@ -4,12 +4,14 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use mosix_protocol::agent::{FromAgent, Setup, Site, ToAgent, Trees, checked_length, encode};
+use mosix_commit::MigrationId;
+use mosix_protocol::agent::extension::Extension;
+use mosix_protocol::agent::{ENVIRONMENT, FromAgent, Setup, Site, ToAgent, Trees, checked_length, encode};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
@@ -46,6 +48,17 @@ pub struct Ending {
 }
 
 impl Ending {
+    /// Closes the shim's copies of the descriptors in `command`; otherwise there would be no end-of-file when the agent exits.
+    pub(crate) fn spawn(mut command: Command) -> Result<Self> {
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", command.get_program().display()))?;
+        drop(command);
+        // A thread instead of tokio's child handling: the watcher forbids waiting for arbitrary children.
+        let pid = i32::try_from(child.id()).context("the agent has no PID")?;
+        // If no thread can be started, the socket closes and the agent ends by itself.
+        let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("cannot start a thread")?;
+        Ok(Self { pid, waiting })
+    }
+
     /// Blocks until the agent's namespaces are empty, so that CRIU writes no more files. Kills an agent that hangs.
     pub fn join(self) {
         let started = Instant::now();
@@ -92,36 +105,60 @@ impl Agent {
     where
         F: AsyncFn(Option<FromAgent>) + 'static,
     {
-        let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
-        let mut command = std::process::Command::new(program);
-        command.stdin(Stdio::from(OwnedFd::from(theirs)));
+        let mut command = Command::new(program);
         command.args(own.iter().map(|(number, file)| format!("{number}:{}", file.as_raw_fd())));
         mosix_sys::sys::inherit(&mut command, own.iter().map(|(_, file)| file.as_raw_fd()).collect());
+        let (agent, files) = Self::spawn(command, !setup.served.is_empty() || !trees.folders.is_empty(), on_news)?;
+        agent.begin(site, setup, trees)?;
+        Ok((agent, files))
+    }
+
+    /// Starts an agent whose directories the [`environment`](crate::environment::Server::connect) serves. [`Self::join`] and [`Self::begin`]
+    /// follow. The returned socket must be connected to home.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_in<F>(environment: OwnedFd, program: &Path, on_news: F) -> Result<(Self, Option<UnixStream>)>
+    where
+        F: AsyncFn(Option<FromAgent>) + 'static,
+    {
+        let mut command = Command::new(program);
+        command.arg(format!("{ENVIRONMENT}={}", environment.as_raw_fd()));
+        mosix_sys::sys::inherit(&mut command, vec![environment.as_raw_fd()]);
+        Self::spawn(command, true, on_news)
+    }
+
+    /// Tells an agent in an environment in which move its next guest was offered.
+    ///
+    /// # Errors
+    /// The agent has ended.
+    pub fn join(&self, id: MigrationId) -> Result<()> {
+        self.orders.try_send(Extension::Joins(id).into()).context("the agent takes no orders")
+    }
+
+    fn spawn<F>(mut command: Command, has_files: bool, on_news: F) -> Result<(Self, Option<UnixStream>)>
+    where
+        F: AsyncFn(Option<FromAgent>) + 'static,
+    {
+        let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
+        command.stdin(Stdio::from(OwnedFd::from(theirs)));
         let mut files = None;
-        if !setup.served.is_empty() || !trees.folders.is_empty() {
+        if has_files {
             let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
             ours.set_nonblocking(true)?;
             files = Some(UnixStream::from_std(ours)?);
             command.stdout(Stdio::from(OwnedFd::from(theirs)));
         }
-        let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-        // Closes the shim's copies of the agent's socket ends; otherwise there would be no end-of-file when the agent exits.
-        drop(command);
-        // A thread instead of tokio's child handling: the watcher forbids waiting for arbitrary children.
-        let pid = i32::try_from(child.id()).context("the agent has no PID")?;
-        // If no thread can be started, the socket closes and the agent ends by itself.
-        let waiting = std::thread::Builder::new().spawn(move || drop(child.wait())).context("cannot start a thread")?;
+        let ending = Ending::spawn(command)?;
         ours.set_nonblocking(true)?;
         let (reader, writer) = UnixStream::from_std(ours)?.into_split();
         let ((orders, queue), (queues, later)) = (mpsc::channel(QUEUE), mpsc::unbounded_channel());
         tokio::task::spawn_local(write_orders(writer, queue, later));
         tokio::task::spawn_local(listen(reader, on_news));
-        let agent = Self { orders, queues, ending: Ending { pid, waiting } };
-        agent.begin(site, setup, trees)?;
-        Ok((agent, files))
+        Ok((Self { orders, queues, ending }, files))
     }
 
-    /// Sends the first orders for a guest. Only an agent that has kept its environment takes another one.
+    /// Sends the first orders for a guest. Only an agent that has kept its seat takes another one.
     ///
     /// # Errors
     /// The agent has ended.

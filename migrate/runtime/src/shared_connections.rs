@@ -1,4 +1,4 @@
-//! The placed jobs of one user and session share a connection to each node, and the guest shim at its other end.
+//! The jobs of one user and session share a connection to each node, and the guest shim at its other end.
 //!
 //! ```text
 //! session's shim                                  guest shim
@@ -29,6 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::Node;
+use crate::pulse::Pulse;
 
 /// Home closes a connection that has had no job for this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,6 +116,15 @@ impl SharedConnections {
         Ok(self.add_route(&offer.peer.name, group, offer.connection.clone()))
     }
 
+    /// The heartbeat for the link of `group` with `member`: that of their shared connection, or else a new one.
+    pub fn pulse(&self, member: &str, group: u64) -> Pulse {
+        let route = self.routes.borrow().get(&(member.to_owned(), group)).and_then(Weak::upgrade);
+        route
+            .filter(|route| route.capabilities().has(Capability::Environments))
+            .map(|route| route.connection.pulse.clone())
+            .unwrap_or_default()
+    }
+
     /// The group is offered to `member` again, and may get another shim there.
     pub fn remove_route(&self, member: &str, group: u64) {
         self.routes.borrow_mut().remove(&(member.to_owned(), group));
@@ -180,15 +190,32 @@ pub async fn open_offer(
     (burst, group): (u64, u64),
     connect: impl Future<Output = Result<Stream>>,
 ) -> Result<Option<(Substream, Rc<Route>)>> {
+    open_offer_if(Capability::SharedConnections, node, target, (burst, group), connect).await
+}
+
+/// The same if `target` has a capability.
+///
+/// # Errors
+/// Those of `connect`.
+pub async fn open_offer_if(
+    needed: Capability,
+    node: &Node,
+    target: PeerName,
+    (burst, group): (u64, u64),
+    connect: impl Future<Output = Result<Stream>>,
+) -> Result<Option<(Substream, Rc<Route>)>> {
     let limit = node.config.connect_timeout();
     let offer = async |connection: Option<Rc<Multiplexer>>| {
-        let mut stream = connection.as_ref()?.open()?;
+        let mut stream = connection.as_ref().filter(|connection| connection.peer.get().has(needed))?.open()?;
         frame::write_frame(&mut stream, &Opening::SharedOffer { group }).await.ok()?;
         agrees(&mut stream, limit).await.ok()?;
         Some((stream, node.shared_connections.add_route(&target.name, group, connection?)))
     };
     let (burst, begun) = (node.shared_connections.burst(&target.name, burst), Instant::now());
     let known = burst.lock().await.connection.clone();
+    if known.upgrade().is_some_and(|connection| !connection.peer.get().has(needed)) {
+        return Ok(None);
+    }
     if let Some(opened) = offer(known.upgrade()).await {
         return Ok(Some(opened));
     }
@@ -232,7 +259,7 @@ fn start(node: &Node, stream: Stream, peer: PeerName, mode: Mode, idle: Duration
     connection.peer.set(capabilities);
     tokio::task::spawn_local(async move {
         if let Err(error) = running.await {
-            tracing::warn!("the connection to {name} for the jobs of a burst is lost: {error}");
+            tracing::warn!("the connection to {name} for the jobs of a session is lost: {error}");
         }
         drop(needed);
     });

@@ -40,7 +40,10 @@ async fn serve_incoming(host: &Rc<Host>, mut incoming: Incoming, offers: &Cell<u
             offers.update(|count| count + 1);
             let route = node.shared_connections.accept_offer(&mut incoming, group).await?;
             if route.capabilities().has(Capability::Placements) {
-                placement = Some(read_in_time(node, &mut incoming.stream).await?);
+                let placement: &mut Placement = placement.insert(read_in_time(node, &mut incoming.stream).await?);
+                if route.capabilities().has(Capability::Environments) {
+                    placement.sharing = read_in_time(node, &mut incoming.stream).await?;
+                }
             }
             (Some(route), read_opening(node, &mut incoming.stream).await?)
         }

@@ -1,4 +1,4 @@
-//! Each guest from another home has its own shim, so that a crash affects no other guest. The jobs of a burst [share one](mosix_runtime::shared_connections).
+//! Guests from other homes have shims of their own, so that a crash affects few. Those of one session and user [share one](mosix_runtime::shared_connections).
 //!
 //! ```text
 //! home or another node                    node's shim, with the port              guest's shim

@@ -3,6 +3,7 @@
 
 use std::ops::{Add, Sub};
 
+use mosix_model::MigrationId;
 use mosix_wire::capabilities::Capability;
 use serde::{Deserialize, Serialize};
 
@@ -39,12 +40,14 @@ pub enum Extension {
     Stopped(i32),
     /// To the agent: the state of the served files after home has read the [`ToAgent::Data`] of this channel that follows.
     Stamp(u16, Stamp),
-    /// To the agent: it is to keep its environment for another job.
+    /// To the agent: it is to keep its seat for another job.
     KeepsEnvironment,
     /// Precedes the [`FromAgent::Empty`] of an agent that does so. It then ignores all orders up to the next [`ToAgent::Site`].
     Idle,
     /// To the agent: a position among its signals and input, for which answers on the file stream wait.
     Mark(u64),
+    /// To the agent of a seat in an environment, before the [`ToAgent::Site`] of each job: the move in which home has offered that.
+    Joins(MigrationId),
 }
 
 /// A position in home's log of changes. No file that a guest caches has changed between two equal stamps.
@@ -73,6 +76,7 @@ impl Extension {
             Self::Stamp(..) => Capability::Stamps,
             Self::KeepsEnvironment | Self::Idle => Capability::Placements,
             Self::Mark(_) => Capability::Marks,
+            Self::Joins(_) => Capability::Environments,
         }
     }
 

@@ -30,6 +30,9 @@
 //! For a placed job, `Restore` may execute a program instead of running CRIU. After `Empty`, its agent may begin again with the `Setup` of
 //! the next job ([`Extension::KeepsEnvironment`](extension::Extension::KeepsEnvironment)).
 //!
+//! An agent with the arguments [`ENVIRONMENT`] and a state directory serves home's directories to other agents instead. It gets [`Trees`], and then
+//! one socket for each of these, which have its other end as their argument `ENVIRONMENT=FD`.
+//!
 //! `Processes` may come at any time after `Setup`. Those that come before `Commit` are there when the guest begins to run.
 //!
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
@@ -65,6 +68,9 @@ pub use setup::{
     Carried, ChannelSpec, ClockOffsets, DatagramSpec, Direction, DumpStep, End, ListenerSpec, Loan, MemoryOrder, PartSpec, Placed, Reach,
     ServedSpec, Setup, SkeletonSpec, Socket, Supply, Tree, Trees, TtySpec, Window,
 };
+
+/// See the module.
+pub const ENVIRONMENT: &str = "--environment";
 
 /// Output that may be under way to home for each channel. Each message takes [`message_cost`] of it.
 pub const OUTPUT_WINDOW_BYTES: usize = 256 << 10;

@@ -13,11 +13,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_criu::images::{external, renamed, unnamed};
+use mosix_files::environment::Seat;
 use mosix_files::node_cache::Store;
 use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
-use mosix_protocol::agent::{Numbers, ServedSpec, Setup, Trees};
+use mosix_model::MigrationId;
+use mosix_protocol::agent::extension::Extension;
+use mosix_protocol::agent::{Numbers, ServedSpec, Setup, ToAgent, Trees};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
@@ -45,6 +48,8 @@ pub(crate) struct Home {
     pub(crate) files: BTreeMap<u16, File>,
     /// A duplicate of the control socket: the shim closes it when it gives the guest up.
     pub(crate) shim: UnixStream,
+    /// Set if an environment serves the directories: its socket, and the move of the first job.
+    pub(crate) environment: Option<(UnixStream, MigrationId)>,
 }
 
 /// The files of one guest.
@@ -69,6 +74,15 @@ pub(crate) struct Files {
     /// The server's requests for [`pid_files`] and [`changes`].
     pub(crate) server_fence: Option<outbound::Requests>,
     pub(crate) pending_output: Option<PendingOutput>,
+    /// The move of the present or next job, if an environment serves the directories.
+    job: Option<MigrationId>,
+}
+
+/// How the server gets home's directories.
+enum Directories {
+    None,
+    Own(ServedTrees),
+    Shared(Seat),
 }
 
 impl Files {
@@ -79,62 +93,79 @@ impl Files {
             return Ok(Default::default());
         }
         reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
-        let Home { stream, files: own, shim } = home;
+        let Home { stream, files: own, shim, environment } = home;
+        let (environment, job) = environment.unzip();
         let home = stream.context("the guest has files that stay at home, and there is no connection to home")?;
-        let cache = if has_trees { open_cache(node_files::state_dir(setup)?) } else { None };
+        let cache = if has_trees && job.is_none() { open_cache(node_files::state_dir(setup)?) } else { None };
         if has_trees {
             node_files::keep(setup)?;
         }
         let served = std::mem::take(&mut setup.served);
         let (mounts, devices) = make_mounts(&served)?;
-        let (tree_mount, tree_device) = if has_trees { Mount::make_for_trees().map(both).context(CANNOT_MOUNT)? } else { (None, None) };
-        let system = tree_mount.as_ref().map(Mount::system).transpose()?;
         let (shown, layout) = (shown(&served), trees::layout(&trees));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
-        let ((requests, server_fence), (pending_output, probe)) = (outbound::pair()?, PendingOutput::new()?);
-        match sys::fork().context("cannot create the server for home's files")? {
-            Fork::Child => {
-                drop((ours, mounts, tree_mount, fence));
-                let (folders, is_root) = (layout.served(), trees.is_root);
-                let served_trees = tree_device.zip(system).zip(fenced);
-                let served_trees = served_trees.map(|((device, system), fence)| ServedTrees { device, system, folders, is_root, fence });
-                let code = match serve(
-                    devices,
-                    served_trees,
-                    [home, theirs, shim, memory],
-                    shown,
-                    own,
-                    (Hooks::default().with_direct(trees::direct(&layout)).at_home(is_home), cache),
-                    (server_fence, probe, setup.numbers),
-                ) {
-                    Ok(()) => 0,
-                    Err(error) => {
-                        eprintln!("mosix-agent: {error:#}");
-                        1
-                    }
-                };
-                std::process::exit(code)
+        let ((requests, server_fence), (mut pending_output, probe)) = (outbound::pair()?, PendingOutput::new()?);
+        let (directories, tree_mount) = match (fenced, environment) {
+            (None, _) => (Directories::None, None),
+            (Some(fence), None) => {
+                let (mount, device) = Mount::make_for_trees().context(CANNOT_MOUNT)?;
+                let (system, folders) = (mount.system()?, layout.served());
+                (Directories::Own(ServedTrees { device, system, folders, is_root: trees.is_root, fence }), Some(mount))
             }
-            Fork::Parent(_) => drop((devices, tree_device, system, home, theirs, own, fenced, memory, cache)),
+            (Some(fence), Some(socket)) => {
+                let seat = Seat::connect(socket, fence, &pending_output.add_probe()?, &layout.served());
+                seat.map(|(seat, mount)| (Directories::Shared(seat), Some(mount))).context("cannot join the guest's environment")?
+            }
+        };
+        if let Fork::Child = sys::fork().context("cannot create the server for home's files")? {
+            drop((ours, mounts, tree_mount, fence));
+            let direct = if job.is_none() { trees::direct(&layout) } else { Vec::new() };
+            let hooks = (Hooks::default().with_direct(direct).at_home(is_home), cache);
+            let served = serve(devices, directories, [home, theirs, shim, memory], shown, own, hooks, (server_fence, probe, setup.numbers));
+            std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()))
         }
+        drop((devices, directories, home, theirs, own, memory, cache));
+        let (mut server, timeout) = (Orders::new(ours), Duration::from_millis(setup.silence_ms));
+        job.map_or(Ok(()), |job| server.join(job, setup.numbers, timeout)).context("home's files")?;
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         let (keys, guest_ends) = open_all(&mounts, &served, &shown)?;
-        let (server, timeout) = (Some(Orders::new(ours)), Duration::from_millis(setup.silence_ms));
-        let (memory_link, server_fence, pending_output) = (Some(memory_link), Some(requests), Some(pending_output));
-        let unnamed = Vec::new();
-        let files =
-            Self { unnamed, served, fence, trees_device, server, system_mounts, keys, timeout, memory_link, server_fence, pending_output };
+        let files = Self {
+            unnamed: Vec::new(),
+            served,
+            fence,
+            trees_device,
+            server: Some(server),
+            system_mounts,
+            keys,
+            timeout,
+            memory_link: Some(memory_link),
+            server_fence: Some(requests),
+            pending_output: Some(pending_output),
+            job,
+        };
         Ok((files, guest_ends))
     }
 
-    /// The job has ended after so many messages with output, and the environment is kept.
+    /// The job has ended after so many messages with output, and the seat is kept.
     pub(crate) fn end_job(&mut self, outputs: u64) {
         // Home has all output, and the answer to an echo may have been dropped.
         self.server_fence.iter_mut().for_each(|fence| fence.reach(outputs));
         self.pending_output.iter_mut().for_each(|pending| pending.update(&[], true));
         self.server.iter_mut().for_each(Orders::end_job);
+    }
+
+    /// Must see the orders that precede the set-up of a further job.
+    pub(crate) fn note_job(&mut self, order: &ToAgent) {
+        if let Some(Extension::Joins(id)) = Extension::of(order) {
+            self.job = Some(id);
+        }
+    }
+
+    /// Whether other jobs use the same cache of home's directories.
+    pub(crate) fn is_in_environment(&self) -> bool {
+        self.job.is_some()
     }
 
     /// As [`Self::start`], for a further job in the same directories.
@@ -145,6 +176,7 @@ impl Files {
         let ((mounts, devices), shown) = (make_mounts(&self.served)?, shown(&self.served));
         let server = self.server.as_mut().context("no files of home are served")?;
         server.begin_job(shown.clone(), &devices, setup.numbers, self.timeout).context("home's files")?;
+        self.job.map_or(Ok(()), |job| server.join(job, setup.numbers, self.timeout)).context("home's files")?;
         let (keys, guest_ends) = open_all(&mounts, &self.served, &shown)?;
         self.keys = keys;
         Ok(guest_ends)
@@ -313,10 +345,6 @@ impl Files {
     }
 }
 
-fn both((mount, device): (Mount, OwnedFd)) -> (Option<Mount>, Option<OwnedFd>) {
-    (Some(mount), Some(device))
-}
-
 /// The file systems for these files, and their FUSE devices.
 fn make_mounts(served: &[ServedSpec]) -> Result<(Vec<Mount>, Vec<OwnedFd>)> {
     let count = places(served).iter().max().map_or(0, |last| last + 1);
@@ -381,7 +409,7 @@ fn inode_of(key: &str) -> Option<u64> {
     }
 }
 
-fn open_cache(state_dir: &Path) -> Option<Store> {
+pub(super) fn open_cache(state_dir: &Path) -> Option<Store> {
     let report = |error: &std::io::Error| eprintln!("mosix-agent: cannot open the file cache, so all contents come from home: {error}");
     Store::open(state_dir).inspect_err(report).ok()
 }
@@ -404,7 +432,7 @@ fn end_after(shim: &UnixStream) {
 
 fn serve(
     mut devices: Vec<OwnedFd>,
-    trees: Option<ServedTrees>,
+    directories: Directories,
     [home, agent, shim, memory]: [UnixStream; 4],
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
@@ -414,8 +442,12 @@ fn serve(
     // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
     mosix_sys::allocator::map_large_blocks();
     // Held open here, the guest's ends of its pipes would never be seen closed.
-    let systems = devices.iter().chain(trees.iter().flat_map(|trees| [&trees.device, &trees.system])).map(AsRawFd::as_raw_fd);
-    let files = own.values().map(AsRawFd::as_raw_fd).chain(trees.iter().flat_map(|trees| trees.fence.descriptors()));
+    let systems = devices.iter().map(AsRawFd::as_raw_fd).chain(match &directories {
+        Directories::None => Vec::new(),
+        Directories::Own(trees) => [[trees.device.as_raw_fd(), trees.system.as_raw_fd()], trees.fence.descriptors()].concat(),
+        Directories::Shared(seat) => seat.descriptors().collect(),
+    });
+    let files = own.values().map(AsRawFd::as_raw_fd);
     let files = files.chain(cache.iter().map(|cache| cache.as_fd().as_raw_fd()));
     let sockets = [home.as_fd(), agent.as_fd(), shim.as_fd(), memory.as_fd(), server_fence.as_fd()].map(|socket| socket.as_raw_fd());
     sys::close_all_but(&systems.chain(files).chain(sockets).chain(probe.descriptors()).collect::<Vec<_>>())?;
@@ -427,7 +459,12 @@ fn serve(
     let hooks = crate::recall::special::with_callbacks(hooks);
     let fence = Arc::new(server_fence);
     let hooks = pid_files::with_callbacks(changes::with_callback(hooks, fence.clone(), probe), fence, new_pids);
-    Ok(Server::run_with_hooks(devices.pop(), trees, home, agent, shown, own, hooks.with_more_devices(devices))?)
+    let (device, hooks) = (devices.pop(), hooks.with_more_devices(devices));
+    Ok(match directories {
+        Directories::None => Server::run_with_hooks(device, None, home, agent, shown, own, hooks),
+        Directories::Own(trees) => Server::run_with_hooks(device, Some(trees), home, agent, shown, own, hooks),
+        Directories::Shared(seat) => Server::run_in_environment(device, seat, home, agent, shown, hooks),
+    }?)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use anyhow::{Context, Result, ensure};
 use mosix_criu::freezer::{Freezer, WAITING_ROOM};
 use mosix_criu::images::renamed;
 use mosix_criu::images::shared::{Redirected, redirect};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::shared_memory::{Kind, STAND_INS, StandIn};
 use mosix_shm::departure::{self, Object};
 use mosix_sys::{Threads, visit};
@@ -77,6 +78,8 @@ impl HomeMemory {
                 files.are_cached(),
                 "the process shares an array with its home, which this node can serve only together with home's files"
             );
+            // Home does not offer such a process to an environment, unless it has mapped the array since.
+            ensure!(!files.is_in_environment(), MoveError::transient("the process has just mapped a shared array; try again"));
             ensure!(!has_network, "the process shares an array with other processes, and has home's network: they move only together");
         }
         files.attach(objects.iter().map(|object| object.original.clone()).collect()).context("its home cannot serve its semaphores")?;

@@ -1,13 +1,13 @@
 //! PID 1 of the guest's namespaces. [`Agent`] connects the components; none of them knows it.
 //!
-//! [`setup`] creates them in an [`environment`], [`event_loop`] polls them, and [`orders`] passes the shim's orders to them. [`uplink`] keeps their messages to the
+//! [`setup`] creates them in a [`seat`], [`event_loop`] polls them, and [`orders`] passes the shim's orders to them. [`uplink`] keeps their messages to the
 //! shim in order, [`exits`] decides when an exit may be reported, and [`kills`] asks home to send signals.
 
-mod environment;
 mod event_loop;
 mod exits;
 mod kills;
 mod orders;
+mod seat;
 mod setup;
 mod uplink;
 
@@ -51,11 +51,11 @@ pub(crate) struct Agent {
     pub(crate) migration: Migration,
     pub(crate) proxies: Proxies,
     pub(crate) recalls: Recalls,
-    fixtures: environment::Fixtures,
+    fixtures: seat::Fixtures,
     reuse: Reuse,
 }
 
-/// Whether the environment takes another job after this one.
+/// Whether the seat takes another job after this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reuse {
     Unwanted,

@@ -1,4 +1,4 @@
-//! Creates all that a guest needs besides its environment: helper processes, and the ends of its channels.
+//! Creates all that a guest needs besides its seat: helper processes, and the ends of its channels.
 
 use std::mem::take;
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,7 @@ use mosix_protocol::agent::{Setup, Trees};
 use nix::sys::signal::Signal;
 use nix::unistd::setsid;
 
-use super::environment::Environment;
+use super::seat::Seat;
 use super::{Agent, Reuse};
 use crate::channels::Channels;
 use crate::channels::terminal::TerminalChannel;
@@ -29,28 +29,22 @@ pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Tree
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     setsid()?;
     let mut layout = FileLayout::of(&setup, &trees);
-    let (mut environment, mut file_ends) = Environment::create(control, home, &mut setup, trees, surroundings.is_home())?;
+    let (mut seat, mut file_ends) = Seat::create(control, home, &mut setup, trees, surroundings.is_home())?;
     loop {
-        let mut agent = start(environment, setup, file_ends, &mut surroundings, layout)?;
+        let mut agent = start(seat, setup, file_ends, &mut surroundings, layout)?;
         agent.serve()?;
-        let Some(idle) = agent.into_idle_environment() else { return Ok(()) };
-        environment = idle;
-        environment.clear()?;
-        let Some((site, next, trees)) = environment.await_job()? else { return Ok(()) };
+        let Some(idle) = agent.into_idle_seat() else { return Ok(()) };
+        seat = idle;
+        seat.clear()?;
+        let Some((site, next, trees)) = seat.await_job()? else { return Ok(()) };
         (surroundings.site, layout, setup) = (Some(site), FileLayout::of(&next, &trees), next);
         surroundings.patcher.decode_own_library();
-        file_ends = environment.admit(&mut setup)?;
+        file_ends = seat.admit(&mut setup)?;
     }
 }
 
-fn start(
-    environment: Environment,
-    mut setup: Setup,
-    file_ends: Replacements,
-    surroundings: &mut Surroundings,
-    layout: FileLayout,
-) -> Result<Agent> {
-    let Environment { control, sigchld, mut files, fixtures } = environment;
+fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &mut Surroundings, layout: FileLayout) -> Result<Agent> {
+    let Seat { control, sigchld, mut files, fixtures } = seat;
     let (recalls, filter_socket) = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
@@ -87,12 +81,12 @@ fn start(
 }
 
 impl Agent {
-    /// Drops the components of the job. `None`: the environment ends with it.
-    fn into_idle_environment(self) -> Option<Environment> {
+    /// Drops the components of the job. `None`: the seat ends with it.
+    fn into_idle_seat(self) -> Option<Seat> {
         if self.reuse != Reuse::Announced {
             return None;
         }
         let Self { control, sigchld, files, fixtures, .. } = self;
-        Some(Environment { control, sigchld, files, fixtures })
+        Some(Seat { control, sigchld, files, fixtures })
     }
 }

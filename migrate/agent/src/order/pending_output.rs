@@ -5,20 +5,18 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use mosix_files::environment::OutputProbe;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
 /// What init shares with the server.
 pub(crate) struct Probe {
-    unread: Epoll,
-    unconfirmed: EventFd,
+    output: OutputProbe,
     /// Counts the present [`Absence`]s.
     absences: EventFd,
-    /// A scan of the ready list hides its entries from other threads.
-    scanning: Mutex<()>,
 }
 
 /// While this exists, init waits for CRIU or the file server, and cannot confirm output.
@@ -42,6 +40,9 @@ pub(crate) struct Source<'a> {
 /// Init's end.
 pub(crate) struct PendingOutput {
     probe: Arc<Probe>,
+    /// One for each process that examines them.
+    unread: Vec<Epoll>,
+    unconfirmed: EventFd,
     watched: Vec<(u16, RawFd)>,
     is_set: bool,
 }
@@ -49,14 +50,22 @@ pub(crate) struct PendingOutput {
 impl PendingOutput {
     pub(crate) fn new() -> io::Result<(Self, Arc<Probe>)> {
         let counter = || EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_SEMAPHORE);
-        let unread = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let probe = Arc::new(Probe { unread, unconfirmed: counter()?, absences: counter()?, scanning: Mutex::default() });
-        Ok((Self { probe: probe.clone(), watched: Vec::new(), is_set: false }, probe))
+        let unconfirmed = counter()?;
+        let (unread, output) = new_probe(&unconfirmed)?;
+        let probe = Arc::new(Probe { output, absences: counter()? });
+        Ok((Self { probe: probe.clone(), unread: vec![unread], unconfirmed, watched: Vec::new(), is_set: false }, probe))
+    }
+
+    /// A probe for a further process. Call this before the first [`Self::update`].
+    pub(crate) fn add_probe(&mut self) -> io::Result<OutputProbe> {
+        let (unread, probe) = new_probe(&self.unconfirmed)?;
+        self.unread.push(unread);
+        Ok(probe)
     }
 
     /// Init is about to read output, or to add a source.
     pub(crate) fn set(&mut self) {
-        self.is_set = self.is_set || self.probe.unconfirmed.write(1).is_ok();
+        self.is_set = self.is_set || self.unconfirmed.write(1).is_ok();
     }
 
     pub(crate) fn begin_absence(&self) -> Option<Absence> {
@@ -68,22 +77,30 @@ impl PendingOutput {
         let key = |source: &Source<'_>| (source.channel, source.fd.as_raw_fd());
         if !sources.iter().map(key).eq(self.watched.iter().copied()) {
             for (_, fd) in self.watched.extract_if(.., |old| sources.iter().all(|source| key(source) != *old)) {
-                crate::sys::remove_from_epoll(self.probe.unread.0.as_fd(), fd);
+                self.unread.iter().for_each(|unread| crate::sys::remove_from_epoll(unread.0.as_fd(), fd));
             }
-            let is_watched = |source: &&Source<'_>| self.watched.contains(&key(source)) || self.probe.add(source).is_ok();
+            let is_watched =
+                |source: &&Source<'_>| self.watched.contains(&key(source)) || self.unread.iter().all(|unread| add(unread, source).is_ok());
             self.watched = sources.iter().filter(is_watched).map(key).collect();
         }
         if self.watched.len() < sources.len() {
             self.set();
         } else if is_confirmed && std::mem::take(&mut self.is_set) {
-            let _ = self.probe.unconfirmed.read();
+            let _ = self.unconfirmed.read();
         }
     }
 }
 
+fn new_probe(unconfirmed: &EventFd) -> io::Result<(Epoll, OutputProbe)> {
+    let unread = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+    let probe = OutputProbe::new([unread.0.try_clone()?, unconfirmed.as_fd().try_clone_to_owned()?]);
+    Ok((unread, probe))
+}
+
 impl Probe {
     pub(crate) fn descriptors(&self) -> [RawFd; 3] {
-        [self.unread.0.as_raw_fd(), self.unconfirmed.as_raw_fd(), self.absences.as_raw_fd()]
+        let [unread, unconfirmed] = self.output.descriptors();
+        [unread.as_raw_fd(), unconfirmed.as_raw_fd(), self.absences.as_raw_fd()]
     }
 
     pub(super) fn is_init_absent(&self) -> bool {
@@ -92,16 +109,14 @@ impl Probe {
 
     /// Whether home certainly has all output so far.
     pub(super) fn is_clear(&self) -> bool {
-        let (_scanning, mut events) = (self.scanning.lock().unwrap_or_else(PoisonError::into_inner), [EpollEvent::empty(); 2]);
-        let is_read = |count: usize, events: &[EpollEvent]| events[..count].iter().all(|event| event.events() == EpollFlags::EPOLLOUT);
-        self.unread.wait(&mut events, 0_u8).is_ok_and(|count| is_read(count, &events)) && is_zero(&self.unconfirmed)
+        self.output.is_clear()
     }
+}
 
-    /// A kernel thread moves a terminal's output to its master, and only a poll of the master waits for that. epoll polls a writable one each time.
-    fn add(&self, source: &Source<'_>) -> nix::Result<()> {
-        let events = if source.is_terminal { EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT } else { EpollFlags::EPOLLIN };
-        self.unread.add(source.fd, EpollEvent::new(events, 0))
-    }
+/// A kernel thread moves a terminal's output to its master, and only a poll of the master waits for that. epoll polls a writable one each time.
+fn add(unread: &Epoll, source: &Source<'_>) -> nix::Result<()> {
+    let events = if source.is_terminal { EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT } else { EpollFlags::EPOLLIN };
+    unread.add(source.fd, EpollEvent::new(events, 0))
 }
 
 fn is_zero(counter: &EventFd) -> bool {

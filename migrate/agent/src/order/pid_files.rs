@@ -11,9 +11,6 @@ use mosix_protocol::agent::Numbers;
 use super::outbound::{Fence, Need};
 use crate::processes::pid_range::{self, CURSOR};
 
-/// Maximum size of an examined write.
-const MAX_BYTES: usize = 512;
-
 /// Makes the file server examine each write. The new processes of the first job have their PIDs from `range`.
 pub(crate) fn with_callbacks(hooks: Hooks, fence: Arc<Fence>, range: Numbers) -> Hooks {
     let range = Arc::new(Mutex::new(range));
@@ -26,7 +23,7 @@ fn before_write(fence: Arc<Fence>, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &
     let reported = Mutex::new(None);
     move |_, bytes| {
         let range = *range.lock().unwrap_or_else(PoisonError::into_inner);
-        if bytes.len() > MAX_BYTES || !numbers_in(bytes).any(|pid| range.contains(pid) && mosix_sys::sys::kill(pid, 0).is_ok()) {
+        if !range.named_in(bytes).any(|pid| mosix_sys::sys::kill(pid, 0).is_ok()) {
             return;
         }
         let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
@@ -34,17 +31,5 @@ fn before_write(fence: Arc<Fence>, range: Arc<Mutex<Numbers>>) -> impl Fn(i32, &
         if std::mem::replace(&mut *reported, newest) != newest {
             fence.wait(Need::Stubs, || true);
         }
-    }
-}
-
-fn numbers_in(bytes: &[u8]) -> impl Iterator<Item = i32> {
-    bytes.split(|byte| !byte.is_ascii_digit()).filter_map(|digits| std::str::from_utf8(digits).ok()?.parse().ok())
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn decimal_numbers_are_found_in_any_text() {
-        assert_eq!(super::numbers_in(b"17\n{\"pid\":4711}\xff99999999999 5").collect::<Vec<_>>(), [17, 4711, 5]);
     }
 }

@@ -16,10 +16,11 @@ use serde::Serialize;
 
 use super::arrays::{Arrays, may_reveal_store};
 use super::room::Rooms;
+use crate::environment::{JobId, Reply, STREAM, Step};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
 use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
-use crate::trees::protocol::{Call, ECHOES, Outcome, PUSHED, User, Value};
+use crate::trees::protocol::{ABILITIES, Call, ECHOES, Outcome, PUSHED, User, Value};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -44,8 +45,16 @@ struct Question<'a> {
     what: &'a What,
 }
 
+/// [`Step::Ask`] as it is sent.
+#[derive(Serialize)]
+enum SentStep<'a> {
+    Ask(&'a What),
+}
+
 /// See the module.
 pub(crate) struct Home {
+    /// Set on the stream of an environment: the job for which this asks.
+    member: Option<JobId>,
     /// With the number of the job that it serves.
     stream: Arc<Mutex<(UnixStream, u64)>>,
     /// The job whose served descriptions this asks about.
@@ -75,11 +84,35 @@ pub(crate) struct Own {
 impl Home {
     /// Starts to listen for answers.
     pub(crate) fn new(stream: UnixStream, own: BTreeMap<u16, Own>) -> io::Result<Self> {
+        Self::start(stream, own, receive)
+    }
+
+    /// The same for an environment. `on_mark` gets each [`Reply::Mark`], and must not block.
+    pub(crate) fn of_environment(mut stream: UnixStream, on_mark: impl Fn(JobId, u64) + Send + 'static) -> io::Result<Self> {
+        send(&mut stream, &Question { id: 0, file: STREAM, what: &What::Poll })?;
+        let next_answer = move |replies: &mut BufReader<UnixStream>| {
+            loop {
+                match receive(replies)? {
+                    Reply::Answer(answer) => return Ok(answer),
+                    Reply::Mark(job, mark) => on_mark(job, mark),
+                }
+            }
+        };
+        let home = Self { member: Some(JobId::NONE), ..Self::start(stream, BTreeMap::new(), next_answer)? };
+        home.assume_abilities();
+        Ok(home)
+    }
+
+    fn start(
+        stream: UnixStream,
+        own: BTreeMap<u16, Own>,
+        mut next_answer: impl FnMut(&mut BufReader<UnixStream>) -> io::Result<Answer> + Send + 'static,
+    ) -> io::Result<Self> {
         let (open, on_push) = (Open::default(), Arc::<OnceLock<OnPush>>::default());
         let pushes = on_push.clone();
         let (mut answers, waiting) = (BufReader::with_capacity(ANSWERS_BYTES, stream.try_clone()?), open.clone());
         std::thread::Builder::new().name("answers".into()).spawn(move || {
-            while let Ok(Answer { id, result }) = receive(&mut answers) {
+            while let Ok(Answer { id, result }) = next_answer(&mut answers) {
                 let then = lock(&waiting).remove(&id);
                 if let Some(then) = then {
                     then(result);
@@ -89,6 +122,7 @@ impl Home {
             }
         })?;
         Ok(Self {
+            member: None,
             stream: Arc::new(Mutex::new((stream, 0))),
             job: 0,
             open,
@@ -106,9 +140,21 @@ impl Home {
     /// Hands the stream to the next job. Late questions about the descriptions of this one fail, because their numbers are used again.
     pub(crate) fn for_next_job(&self) -> Self {
         lock(&self.stream).1 = self.job + 1;
-        let next = Self {
+        let next = Self { job: self.job + 1, ..self.on_same_stream() };
+        next.ask_then(NEXT_JOB, &What::Poll, drop);
+        next
+    }
+
+    /// Asks for a job of this environment.
+    pub(crate) fn for_job(&self, job: JobId, before_change: BeforeChange) -> Self {
+        Self { member: Some(job), before_change: Some(before_change), ..self.on_same_stream() }
+    }
+
+    fn on_same_stream(&self) -> Self {
+        Self {
+            member: self.member,
             stream: self.stream.clone(),
-            job: self.job + 1,
+            job: self.job,
             open: self.open.clone(),
             next: self.next.clone(),
             own: Mutex::default(),
@@ -118,9 +164,12 @@ impl Home {
             arrays: Arc::default(),
             on_push: self.on_push.clone(),
             before_change: self.before_change.clone(),
-        };
-        next.ask_then(NEXT_JOB, &What::Poll, drop);
-        next
+        }
+    }
+
+    /// Home serves environments, and so has all earlier abilities.
+    pub(crate) fn assume_abilities(&self) {
+        let _ = self.abilities.set(ABILITIES);
     }
 
     /// Home's own file, if it is at hand.
@@ -148,6 +197,11 @@ impl Home {
 
     /// Asks; `then` is called with the answer. If home is lost there is none: a guest without its home may not go on, and ends soon.
     pub(crate) fn ask_then(&self, file: u16, what: &What, then: impl FnOnce(Result<Done>) + Send + 'static) {
+        self.ask_for(self.member.unwrap_or_default(), file, what, then);
+    }
+
+    /// The same for any job of an environment.
+    pub(crate) fn ask_for(&self, job: JobId, file: u16, what: &What, then: impl FnOnce(Result<Done>) + Send + 'static) {
         if let Some(own) = self.answers(file, what) {
             return then(execute(&own, what));
         }
@@ -160,10 +214,18 @@ impl Home {
         };
         lock(&self.open).insert(id, Box::new(then));
         // An error is the loss of home.
-        if self.send(id, file, what).is_ok_and(|is_sent| !is_sent) {
+        if self.send(id, job, file, what).is_ok_and(|is_sent| !is_sent) {
             let then = lock(&self.open).remove(&id);
             then.into_iter().for_each(|then| then(Err(libc::EBADF)));
         }
+    }
+
+    /// The same for another step of a job.
+    pub(crate) fn step_then(&self, job: JobId, step: Step, then: impl FnOnce(Result<Done>) + Send + 'static) {
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        lock(&self.open).insert(id, Box::new(then));
+        // An error is the loss of home.
+        let _ = send(&mut lock(&self.stream).0, &(id, job, step));
     }
 
     /// See [`Arrays::expire`].
@@ -172,15 +234,19 @@ impl Home {
     }
 
     /// Returns false if the question concerns a description of an earlier job.
-    fn send(&self, id: u64, file: u16, what: &What) -> io::Result<bool> {
+    fn send(&self, id: u64, member: JobId, file: u16, what: &What) -> io::Result<bool> {
         let encoded = what.exceeds_frame().then(|| postcard::to_stdvec(what)).transpose().map_err(io::Error::other)?;
         let (stream, job) = &mut *lock(&self.stream);
         if file != NO_FILE && *job != self.job {
             return Ok(false);
         }
+        let mut send = |what: &What| match self.member {
+            Some(_) => send(stream, &(id, member, SentStep::Ask(what))),
+            None => send(stream, &Question { id, file, what }),
+        };
         match encoded {
-            None => send(stream, &Question { id, file, what })?,
-            Some(encoded) => crate::fragments::split(&encoded).try_for_each(|what| send(stream, &Question { id, file, what: &what }))?,
+            None => send(what)?,
+            Some(encoded) => crate::fragments::split(&encoded).try_for_each(|what| send(&what))?,
         }
         Ok(true)
     }
@@ -223,9 +289,9 @@ impl Home {
         while answer == Err(libc::EAGAIN) {
             match events {
                 // A thread that was killed meanwhile must take no input.
-                Some(events) => self.await_events(tid, file, events).and_then(|()| let_go_if_called(tid))?,
+                Some(events) => self.await_events(tid, file, events).and_then(|()| self.let_go_if_called(tid))?,
                 None => {
-                    let_go_if_called(tid)?;
+                    self.let_go_if_called(tid)?;
                     std::thread::sleep(pause);
                     pause = (pause * 2).min(LOOK);
                 }
@@ -239,24 +305,28 @@ impl Home {
         let earlier = lock(&self.interrupted).get_mut(&(file, events)).and_then(Vec::pop);
         let ready = earlier.unwrap_or_else(|| self.begin(file, &What::Await { events }));
         while matches!(ready.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
-            if let Err(errno) = let_go_if_called(tid) {
+            if let Err(errno) = self.let_go_if_called(tid) {
                 lock(&self.interrupted).entry((file, events)).or_default().push(ready);
                 return Err(errno);
             }
         }
         Ok(())
     }
-}
 
-fn let_go_if_called(tid: u32) -> Result<()> {
-    if is_called(&procfs::text(tid, "status").unwrap_or_default()) { Err(libc::EINTR) } else { Ok(()) }
+    fn let_go_if_called(&self, tid: u32) -> Result<()> {
+        let status = |tid: u32| procfs::text(tid, "status").unwrap_or_default();
+        // The shim would not repeat the call. Only an environment sees it, as a tracer in its own namespace.
+        let is_shim =
+            |tracer| self.member.is_some() && procfs::list::<u32>(procfs::field(&status(tracer), "NSpid").unwrap_or_default()).count() == 1;
+        if is_called(&status(tid), is_shim) { Err(libc::EINTR) } else { Ok(()) }
+    }
 }
 
 /// A thread that must leave its call: it has a signal, or somebody wants to stop it (CRIU). By its `status`; one that has ended has none.
-fn is_called(status: &str) -> bool {
+fn is_called(status: &str, is_shim: impl Fn(u32) -> bool) -> bool {
     let set = |name| procfs::hex(status, name).unwrap_or(0);
     let pending = (set("SigPnd") | set("ShdPnd")) & !set("SigBlk") & !set("SigIgn");
-    pending != 0 || procfs::field(status, "TracerPid") != Some("0")
+    pending != 0 || procfs::number(status, "TracerPid").is_none_or(|tracer| tracer != 0 && !is_shim(tracer))
 }
 
 fn forever() -> ! {
@@ -286,6 +356,8 @@ mod tests {
         let status = |tracer: u32, pending: u64, blocked: u64| {
             format!("Name:\tx\nTracerPid:\t{tracer}\nSigPnd:\t{pending:016x}\nShdPnd:\t0\nSigBlk:\t{blocked:016x}\nSigIgn:\t0\n")
         };
+        assert!(!is_called(&status(5, 0, 0), |tracer| tracer == 5));
+        let is_called = |status: &str| is_called(status, |_| false);
         assert!(!is_called(&status(0, 0, 0)));
         assert!(!is_called(&status(0, 2, 2)));
         assert!(is_called(&status(0, 2, 4)));

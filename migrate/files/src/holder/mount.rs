@@ -9,8 +9,8 @@ use std::path::Path;
 use mosix_sys::procfs;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
-    move_mount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string,
+    fsmount, fsopen, move_mount, open_tree,
 };
 
 use super::shared_descriptors::handles::name_of;
@@ -71,6 +71,15 @@ impl Mount {
         let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | more;
         let tree = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
         Ok((Self { tree }, device.into()))
+    }
+
+    pub(crate) fn from_tree(tree: OwnedFd) -> Self {
+        Self { tree }
+    }
+
+    /// A further mount of the same file system, for [`Self::from_tree`]. This one must be attached in the caller's mount namespace.
+    pub(crate) fn clone_tree(&self) -> io::Result<OwnedFd> {
+        Ok(open_tree(&self.tree, "", OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH)?)
     }
 
     /// Opens the file with this number.

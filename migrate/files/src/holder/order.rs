@@ -4,8 +4,10 @@
 //! waits at the [`barrier`] for earlier signals and input, and until the [`invalidator`] has made the kernel drop what earlier changes have outdated.
 
 pub(crate) mod barrier;
+pub(crate) mod counter;
 pub(crate) mod fence;
 pub(crate) mod invalidator;
+pub(crate) mod output_probe;
 
 use std::sync::Arc;
 
@@ -59,6 +61,7 @@ impl Shared {
             }
             Done::Versions(versions) => shared.apply(&versions, None, || ()),
             Done::Offset(mark) => shared.invalidator.expect_mark(mark),
+            Done::Nothing => shared.invalidator.add([barrier::Task::Trees].into(), None),
             _ => {}
         }));
     }

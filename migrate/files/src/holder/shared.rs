@@ -12,9 +12,11 @@ use fuser::{BackingId, Errno, FileAttr, FileHandle, FileType, INodeNo, OpenFlags
 
 use super::call::Call;
 use super::connection::Home;
+use super::hooks::Callbacks;
 use super::long_writes::LongWrites;
 use super::maps;
 use super::order::invalidator::Invalidator;
+use super::requests::{self, ToTrees, result_of};
 use super::restart;
 use super::server::Shown;
 use super::shared_descriptors::cache::{Cache, Moment};
@@ -39,12 +41,39 @@ const PAUSE: Duration = Duration::from_micros(200);
 
 /// Home's folder trees. Whoever hears of the guest by a served file must find them up to date, and so must the guest.
 pub(crate) trait FolderTrees: Send + Sync {
-    /// Calls `then` when the guest sees all changes that others have made until now.
-    fn refresh(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
+    /// Does not block.
+    fn ask(self: Arc<Self>, request: ToTrees, then: requests::Then);
+
     /// Takes in changes that home has pushed.
     fn accept(self: Arc<Self>, news: News);
+
+    /// Calls `then` when the guest sees all changes that others have made until now.
+    fn refresh(self: Arc<Self>, then: Box<dyn FnOnce() + Send>) {
+        self.ask(ToTrees::Refresh, Box::new(|_| then()));
+    }
+
     /// Calls `then` when home has all that the guest has written until now.
-    fn flush(self: Arc<Self>, then: Box<dyn FnOnce() + Send>);
+    fn flush(self: Arc<Self>, then: Box<dyn FnOnce() + Send>) {
+        self.ask(ToTrees::Flush, Box::new(|_| then()));
+    }
+}
+
+/// The [`Shared`] of the job that a server has at present.
+#[derive(Clone)]
+pub(crate) struct Present(Arc<Mutex<Arc<Shared>>>);
+
+impl Present {
+    pub(crate) fn new(first: Arc<Shared>) -> Self {
+        Self(Arc::new(Mutex::new(first)))
+    }
+
+    pub(crate) fn get(&self) -> Arc<Shared> {
+        lock(&self.0).clone()
+    }
+
+    pub(crate) fn set(&self, next: Arc<Shared>) {
+        *lock(&self.0) = next;
+    }
 }
 
 /// What all threads share.
@@ -83,12 +112,14 @@ pub(crate) struct Shared {
     unlocks: Unlocks,
     pub(crate) delegations: Arc<Delegations>,
     pub(crate) trees: OnceLock<Arc<dyn FolderTrees>>,
+    pub(crate) callbacks: Callbacks,
 }
 
 impl Shared {
-    pub(crate) fn new(files: Vec<Shown>, home: Home, invalidator: Arc<Invalidator>, is_at_home: bool) -> Self {
+    pub(crate) fn new(files: Vec<Shown>, home: Home, invalidator: Arc<Invalidator>, is_at_home: bool, callbacks: Callbacks) -> Self {
         let home = Arc::new(home);
         Self {
+            callbacks,
             cache: Cache::new(&files),
             invalidator,
             outputs: WriteBehind::new(&files, home.clone()),
@@ -116,9 +147,15 @@ impl Shared {
         }
     }
 
-    /// The same for the next job of this environment. The threads of the waiters never end, so it takes them over.
-    pub(crate) fn for_next_job(&self, files: Vec<Shown>) -> Self {
-        Self { waiters: self.waiters.clone(), ..Self::new(files, self.home.for_next_job(), self.invalidator.clone(), self.is_at_home) }
+    /// The same for another job. The threads of the waiters never end, so it shares them.
+    pub(crate) fn with_home(&self, files: Vec<Shown>, home: Home) -> Self {
+        Self { waiters: self.waiters.clone(), ..Self::new(files, home, self.invalidator.clone(), self.is_at_home, self.callbacks.clone()) }
+    }
+
+    /// Waits for the result.
+    pub(crate) fn ask_trees(&self, request: ToTrees) -> Result<Done, i32> {
+        let trees = self.trees.get().ok_or(libc::ENOSYS)?;
+        result_of(|then| trees.clone().ask(request, then))
     }
 
     /// What the kernel is to use itself for a file: home's own, if that is at hand. The first handle decides. A file that is not cached needs it

@@ -9,6 +9,7 @@ pub(crate) mod descriptions;
 mod event_queues;
 pub(crate) mod events;
 pub(crate) mod guards;
+mod handles;
 pub(crate) mod homecoming;
 pub(crate) mod kept;
 pub(crate) mod mapped_stores;

@@ -485,6 +485,14 @@ impl Call {
         }
     }
 
+    /// Whether it changes a file or a lock, or leaves a file open.
+    #[must_use]
+    pub fn has_effect(&self) -> bool {
+        let examines = matches!(self, Self::Root(_) | Self::Look(_) | Self::List { .. } | Self::Stat(_) | Self::Access { .. });
+        let reads = matches!(self, Self::Read { .. } | Self::ReadLink(_) | Self::Path(_) | Self::GetAttribute { .. });
+        !examines && !reads && !matches!(self, Self::Close(_) | Self::CloseUncached(_) | Self::Check(_))
+    }
+
     /// The inodes that home must find for it.
     pub(crate) fn inodes(&self) -> [Option<Inode>; 2] {
         match self {

@@ -1,13 +1,10 @@
 //! The two connections of a guest task: to home, and to the guest's agent. Home's lease covers both.
 
-use std::cell::Cell;
-use std::rc::Rc;
-use std::time::Instant;
-
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::peer::{FromHolder, Lease, MAX_MESSAGE_BYTES, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::agent::{Agent, Ending};
+use mosix_runtime::pulse::Pulse;
 use mosix_wire::frame;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
@@ -17,16 +14,15 @@ use tokio::task::AbortHandle;
 pub(crate) struct Links {
     to_home: Sender<FromHolder>,
     lease: Lease,
-    /// Time of home's last message.
-    heard: Rc<Cell<Instant>>,
+    pulse: Pulse,
     agent: Option<Agent>,
     /// The agent, after its socket was closed.
     ending: Option<Ending>,
 }
 
 impl Links {
-    pub(crate) fn new(to_home: Sender<FromHolder>, lease: Lease) -> Self {
-        Self { to_home, lease, heard: Rc::new(Cell::new(Instant::now())), agent: None, ending: None }
+    pub(crate) fn new(to_home: Sender<FromHolder>, lease: Lease, pulse: Pulse) -> Self {
+        Self { to_home, lease, pulse, agent: None, ending: None }
     }
 
     pub(crate) fn lease(&self) -> Lease {
@@ -51,22 +47,18 @@ impl Links {
         events: mpsc::Sender<E>,
         to_event: F,
     ) -> impl Future<Output = String> + use<R, E, F> {
-        let (lease, heard) = (self.lease, self.heard.clone());
+        let (lease, pulse) = (self.lease, self.pulse.clone());
         async move {
             loop {
-                let message = tokio::time::timeout(lease.guest(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await;
-                if message.is_ok() {
-                    heard.set(Instant::now());
-                }
-                match message {
-                    Ok(Ok(ToHolder::Beat)) => {}
-                    Ok(Ok(message)) => {
+                match pulse.listen(lease.guest(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await {
+                    Some(Ok(ToHolder::Beat)) => {}
+                    Some(Ok(message)) => {
                         if let Some(event) = to_event(message) {
                             let _ = events.send(event).await;
                         }
                     }
-                    Ok(Err(error)) => break error.to_string(),
-                    Err(_) => {
+                    Some(Err(error)) => break error.to_string(),
+                    None => {
                         // The guest task may be waiting to send to home, and would not receive this event before TCP gives up.
                         writer_task.abort();
                         break format!("home has been silent for {} ms", lease.guest().as_millis());
@@ -78,7 +70,7 @@ impl Links {
 
     /// Sends heartbeats to `agent` while home's lease is valid, even if the guest task is blocked.
     pub(crate) fn forward_heartbeats(&self, agent: &Agent) {
-        tokio::task::spawn_local(forward_heartbeats(agent.sender().downgrade(), self.lease, self.heard.clone()));
+        tokio::task::spawn_local(forward_heartbeats(agent.sender().downgrade(), self.lease, self.pulse.clone()));
     }
 
     pub(crate) fn set_agent(&mut self, agent: Agent) {
@@ -122,10 +114,10 @@ impl Links {
     }
 }
 
-async fn forward_heartbeats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, heard: Rc<Cell<Instant>>) {
+async fn forward_heartbeats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, pulse: Pulse) {
     // The sender is dropped before the sleep: an agent lives as long as a sender to it exists.
     while let Some(agent) = agent.upgrade() {
-        if heard.get().elapsed() < lease.guest() {
+        if pulse.silence() < lease.guest() {
             // If the queue is full, the waiting orders serve as heartbeats.
             let _ = agent.try_send(ToAgent::Beat);
         }
@@ -145,7 +137,7 @@ pub(crate) mod tests {
     /// Returns the messages that `test` sends to home. The guest has no agent.
     pub(crate) async fn messages_to_home(test: impl AsyncFnOnce(&Links)) -> Vec<FromHolder> {
         let (to_home, queue) = mosix_protocol::sender::channel();
-        tokio::task::LocalSet::new().run_until(test(&Links::new(to_home, Lease::new(1000)))).await;
+        tokio::task::LocalSet::new().run_until(test(&Links::new(to_home, Lease::new(1000), Pulse::default()))).await;
         let (ours, mut theirs) = duplex(1 << 16);
         queue.write(ours, FromHolder::Beat, Duration::from_secs(60)).await.unwrap();
         let mut messages = Vec::new();
@@ -157,7 +149,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn a_silent_home_ends_both_directions() {
-        let links = Links::new(mosix_protocol::sender::channel().0, Lease::new(1000));
+        let links = Links::new(mosix_protocol::sender::channel().0, Lease::new(1000), Pulse::default());
         let (ours, mut theirs) = duplex(1 << 10);
         for message in [ToHolder::Beat, ToHolder::Commit] {
             frame::write_frame(&mut theirs, &message).await.unwrap();

@@ -23,11 +23,11 @@ use super::body::{Body, BodyEvent, ReceivingThread};
 use super::filling::Filling;
 use super::hop_state::{HopState, Input};
 use super::setup::setup;
-use crate::environment::{self, Environment, Job};
 use crate::files::homecoming::Return;
 use crate::network::namespace::Network;
 use crate::processes::attributes::OwnAttributes;
 use crate::processes::origin::Origin;
+use crate::seat::{self, Job, Seat};
 use crate::task::{Event, GuestTask};
 
 /// Events of an arrival, in the order of [`GuestTask::on_arrival`].
@@ -70,12 +70,14 @@ pub(crate) struct Arrival {
     filling: Filling,
     /// Directories of its home that the guest is to see.
     trees: Vec<Tree>,
-    /// It is a job of a burst, whose environment is kept.
+    /// It is a job of a burst, whose seat is kept.
     is_placed: bool,
     /// Its program starts here, and chooses its code by this CPU.
     precedes_program: bool,
-    /// The idle environment that home suggests.
-    environment: Option<u64>,
+    /// The idle seat that home suggests.
+    seat: Option<u64>,
+    /// See [`Sharing::key`](mosix_protocol::placement::Sharing::key).
+    key: Option<u64>,
     /// Set while a process returns home.
     returning: Option<Return>,
     own_attributes: OwnAttributes,
@@ -87,12 +89,13 @@ pub(crate) struct Arrival {
 
 impl Arrival {
     pub(crate) fn new(stamp: MigrationId, body: Body, trees: Vec<Tree>, placement: Option<Placement>) -> Self {
-        let is_placed = placement.is_some();
-        let Placement { unstarted, precedes_program, environment, .. } = placement.unwrap_or_default();
+        let is_placed = placement.as_ref().is_some_and(|placement| !placement.sharing.is_balanced);
+        let Placement { unstarted, precedes_program, environment, sharing, .. } = placement.unwrap_or_default();
         Self {
             is_placed,
             precedes_program,
-            environment: environment.filter(|_| unstarted.is_some()),
+            seat: environment.filter(|_| unstarted.is_some()),
+            key: sharing.key,
             machine: Destination::new(stamp.group, stamp.epoch.saturating_sub(1)),
             admission: Admission::default(),
             body: body.with_unstarted(unstarted),
@@ -283,17 +286,22 @@ impl GuestTask {
         let criu_installs_filter =
             arrival.body.is_unstarted() || !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
         let site = Site { is_home: group.is_at_home(), criu_installs_filter };
-        let is_kept = arrival.is_placed && environment::is_plain(&setup, &trees);
-        let (environment, agent) =
-            match arrival.environment.filter(|_| is_kept).and_then(|id| group.host.environments.take(id, &trees, &job)) {
-                Some((environment, agent)) => agent.begin(Some(site), setup, trees).map(|()| (environment, agent))?,
-                None => Environment::start((&group.host, &group.home, group.stamp), (site, setup, trees), &own_files, job)?,
-            };
+        let (is_kept, key) = (arrival.is_placed && seat::is_plain(&setup, &trees), arrival.key.filter(|_| seat::may_share(&setup, &trees)));
+        let (seat, agent) = match arrival.seat.filter(|_| is_kept).and_then(|id| group.host.seats.take(id, (&trees, key), &job)) {
+            Some((seat, agent)) => seat.begin(&agent, group.stamp, (site, setup, trees)).map(|()| (seat, agent))?,
+            None => Seat::start((&group.host, &group.home, group.stamp), (site, setup, trees), (&own_files, key), job)?,
+        };
         if is_kept {
             agent.tell(Extension::KeepsEnvironment.into()).await;
         }
-        tracing::debug!(offered = arrival.environment, is_reused = environment.is_reused(), is_kept, "the guest has an environment");
-        self.environment = Some(environment);
+        tracing::debug!(
+            offered = arrival.seat,
+            is_reused = seat.is_reused(),
+            is_kept,
+            has_joined = seat.has_joined(),
+            "the guest has a seat"
+        );
+        self.seat = Some(seat);
         let pid = agent.pid();
         self.links.forward_heartbeats(&agent);
         group.info.borrow_mut().agent_pid = Some(pid);
@@ -479,7 +487,10 @@ impl GuestTask {
             // The next node has everything, so the agent is not needed any more, whatever home decides.
             return self.dismiss_agent();
         }
-        let was_reused = self.environment.as_ref().is_some_and(|environment| environment.is_reused());
+        let was_used = self.seat.as_ref().is_some_and(|seat| seat.is_reused() || seat.has_joined());
+        if self.arrival.machine.state() == DestinationState::Admitting {
+            self.seat.iter().for_each(|seat| seat.close_environment());
+        }
         self.dismiss_agent();
         match self.arrival.machine.state() {
             DestinationState::Running => {
@@ -495,8 +506,8 @@ impl GuestTask {
                 self.links.tell_home(FromHolder::Unknown).await;
                 self.is_over = true;
             }
-            // One of its threads may have a PID that the job needs.
-            _ if was_reused => self.fail(MoveError::transient("the environment of an earlier job has ended; try again"), false).await,
+            // One of the seat's threads may have a PID that the job needs, or the environment may just have ended.
+            _ if was_used => self.fail(MoveError::transient("the agent of the copy has ended; try again"), false).await,
             _ => self.fail(MoveError::failed("the agent of the copy was killed"), false).await,
         }
     }

@@ -9,7 +9,7 @@ use mosix_runtime::cgroups::remove_when_empty;
 use mosix_transfer::files;
 
 use super::body::ReceivingThread;
-use crate::environment::Environments;
+use crate::seat::Seats;
 use crate::task::GuestTask;
 
 /// How often, and at what interval, the processes of a cancelled split are moved back to their old group.
@@ -20,10 +20,14 @@ impl GuestTask {
     /// Ends the agent, and with it the guest. An agent whose job has exited may be kept for the next one.
     pub(super) fn dismiss_agent(&mut self) {
         self.channels.close();
-        if let Some(environment) = self.environment.take().filter(|environment| environment.is_idle())
-            && let Some(agent) = self.links.take_agent()
-        {
-            Environments::park(&self.group.host, environment, agent);
+        match self.seat.take() {
+            Some(seat)
+                if seat.is_idle()
+                    && let Some(agent) = self.links.take_agent() =>
+            {
+                Seats::park(&self.group.host, seat, agent)
+            }
+            seat => seat.into_iter().for_each(|seat| seat.leave_environment()),
         }
         self.links.dismiss_agent();
     }

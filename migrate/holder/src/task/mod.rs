@@ -23,7 +23,6 @@ use tracing::Instrument;
 use crate::channels::Channels;
 use crate::channels::data_path::{DataPath, from_home};
 use crate::channels::links::Links;
-use crate::environment::Environment;
 use crate::migration::arrival::{Arrival, ArrivalEvent};
 use crate::migration::body::Body;
 use crate::migration::hop_state::HopState;
@@ -35,6 +34,7 @@ use crate::processes::kills::Kills;
 use crate::processes::origin::Origin;
 use crate::processes::placeholder::Placeholders;
 use crate::processes::proxies::Replies;
+use crate::seat::Seat;
 use crate::{Guest, Host};
 
 /// Queue length of a guest task, in events.
@@ -49,7 +49,7 @@ pub(crate) struct GuestTask {
     pub(crate) arrival: Arrival,
     pub(crate) channels: Channels<Event>,
     /// Set while there is an agent, unless the group was split off.
-    pub(crate) environment: Option<Rc<Environment>>,
+    pub(crate) seat: Option<Rc<Seat>>,
     /// Home's addresses, if the guest has sockets.
     pub(crate) network: Option<Network>,
     pub(crate) hop_state: HopState,
@@ -86,7 +86,9 @@ pub(crate) async fn run(
     let freezer = Freezer::known(parent.join(format!("guest-{:x}-{}", stamp.group, stamp.epoch)));
     let (events, mut queue) = mpsc::channel(QUEUE);
     let (to_home, outgoing) = channel();
-    let (source, links) = (offer.source.clone(), Links::new(to_home, offer.lease.checked()));
+    // A group that is split off has a connection of its own.
+    let pulse = if origin.is_none() { host.node.shared_connections.pulse(&home, stamp.group) } else { Default::default() };
+    let (source, links) = (offer.source.clone(), Links::new(to_home, offer.lease.checked(), pulse.clone()));
     let mut task = GuestTask::new(GuestGroup::new(host, home, offer, clocks, freezer), source, (trees, placement), links, events.clone());
     // After the registration, by which the node's shim finds the cgroup if this one is killed.
     let cgroup = task.group.freezer.dir();
@@ -95,7 +97,7 @@ pub(crate) async fn run(
         return tracing::error!("cannot accept a guest: {error}");
     }
     let (reader, writer) = tokio::io::split(stream);
-    let writer_task = outgoing.write(writer, FromHolder::Beat, task.links.lease().beat());
+    let writer_task = outgoing.write_beside(writer, FromHolder::Beat, task.links.lease().beat(), pulse.beaten());
     // The loss of the stream is noticed when reading.
     let writer_task = tokio::task::spawn_local(async move { drop(writer_task.await) });
     let shortcut = task.shortcut.clone();
@@ -151,7 +153,7 @@ impl GuestTask {
             links,
             arrival: Arrival::new(stamp, body, trees, placement),
             channels: Channels::new(node.id(), events.clone()),
-            environment: None,
+            seat: None,
             network: None,
             hop_state: HopState::default(),
             hop: None,

@@ -145,7 +145,7 @@ impl DeputyTask {
             FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
                 Some(Extension::Usage(usage)) => self.report_usage(usage).await,
                 Some(Extension::Lookup(service)) => self.accept_client(service.listener()),
-                Some(Extension::Idle) => self.files.served().into_iter().for_each(|served| served.park(&self.home.environments)),
+                Some(Extension::Idle) => self.files.served().into_iter().for_each(|served| served.park(&self.home.seats)),
                 Some(Extension::Runs(pid)) => self.child_runs(pid).await,
                 Some(Extension::Stopped(pid)) => self.child_stopped(pid),
                 _ => {}

@@ -1,9 +1,11 @@
 //! Home's end of the directory trees that are served to a remote process: [`mosix_files::trees`].
 //!
 //! Each present or future holder has its own connection, with its own open files. The former holder's files are closed when it releases the group.
+//! A job of an [environment](super::environment) has two: that of its seat for its descriptions, and one for the directories.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -21,10 +23,10 @@ use mosix_protocol::agent::extension::Stamp;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_runtime::deferred_drop::Shared;
 use mosix_runtime::sys;
-use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
+use tokio::sync::{Notify, OnceCell, mpsc, oneshot, watch};
 
-use super::environments::Environments;
 use super::lock_turns::Turns;
+use super::seats::Seats;
 use super::served::Served;
 use super::used_files::Activity;
 use crate::Event;
@@ -50,7 +52,7 @@ const STUB_EXIT_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) struct HomeTrees {
     folders: Vec<PathBuf>,
     group: Rc<Group>,
-    connected: RefCell<Vec<Weak<Connected>>>,
+    is_closed: Cell<bool>,
 }
 
 /// What all connections of a group share.
@@ -66,10 +68,25 @@ struct Group {
     held: OnceCell<Arc<Held>>,
     /// See [`Activity::opens`].
     opens: Arc<Notify>,
+    connected: RefCell<Vec<Weak<Connected>>>,
 }
 
 impl Group {
-    /// `earlier` is that of the environment's last job.
+    fn all(&self) -> Vec<Rc<Connected>> {
+        self.connected.borrow().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// The connection for the directories of the holder with this `epoch`, if the group is in an environment there.
+    fn in_environment(&self, epoch: u32) -> Option<Rc<Connected>> {
+        self.all().into_iter().find(|one| one.environment.is_some() && one.epoch.get() == epoch)
+    }
+
+    async fn rights(&self) -> Result<&Rights, i32> {
+        let pids = self.pids.clone();
+        self.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await
+    }
+
+    /// `earlier` is that of the seat's last job.
     async fn held(&self, earlier: Option<Arc<Held>>) -> Result<Arc<Held>, i32> {
         let (pids, deputy, runtime) = (self.pids.clone(), self.deputy.clone(), tokio::runtime::Handle::current());
         let fetch = move |text| {
@@ -93,11 +110,16 @@ pub(super) struct Connected {
     folders: Vec<PathBuf>,
     /// The holder, and the group number of the first job that this connection has served.
     node: String,
-    pub(super) environment: u64,
+    pub(super) seat: u64,
+    /// Set for the directories of a job in an environment: that of the environment itself, which has the watch.
+    environment: Option<Rc<Connected>>,
+    is_closed: watch::Sender<bool>,
+    /// What this connection has last announced.
+    announced: Cell<(Option<u64>, Option<Stamp>)>,
     /// That of the present or next job.
     pub(super) epoch: Cell<u32>,
     group: RefCell<Rc<Group>>,
-    /// The job to which the idle environment has been offered.
+    /// The job to which the idle seat has been offered.
     pub(super) next_job: Cell<Weak<Served>>,
     /// A job has used locks or shared mappings, which must end with it.
     is_entangled: Cell<bool>,
@@ -129,8 +151,9 @@ impl HomeTrees {
                 collector,
                 held: OnceCell::new(),
                 opens: Arc::default(),
+                connected: RefCell::default(),
             }),
-            connected: RefCell::default(),
+            is_closed: Cell::default(),
         }
     }
 
@@ -160,11 +183,42 @@ impl HomeTrees {
     }
 
     /// Creates the state for a new connection from `node`.
-    pub(super) fn connected(&self, node: String, MigrationId { group, epoch }: MigrationId) -> Rc<Connected> {
-        let new = Rc::new(Connected {
+    pub(super) fn connected(&self, node: String, id: MigrationId) -> Rc<Connected> {
+        self.add(Rc::new(self.connection(node, id)))
+    }
+
+    /// Creates the state for a new environment on `node`, which serves the groups with the [key](Self::key) of this one.
+    pub(super) async fn environment(&self, node: String, id: MigrationId) -> Result<Rc<Connected>, i32> {
+        let (folders, rights) = (self.folders.clone(), self.group.rights().await?.clone());
+        let trees = blocking(move || Trees::open(&folders, rights, Arc::default())).await?;
+        Ok(Rc::new(Connected { trees: OnceCell::from(Arc::new(trees)), ..self.connection(node, id) }))
+    }
+
+    /// Creates the state for the group in an `environment`, if that serves its kind.
+    pub(super) fn join(&self, environment: &Rc<Connected>, id: MigrationId) -> Option<Rc<Connected>> {
+        let new = || Connected { environment: Some(environment.clone()), ..self.connection(environment.node.clone(), id) };
+        let is_served = !self.is_closed.get() && environment.serves(&environment.node, self.group.rights.get()?, self);
+        is_served.then(|| self.add(Rc::new(new())))
+    }
+
+    /// Equal for the groups that may share an environment.
+    pub(crate) async fn key(&self) -> Option<u64> {
+        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one((self.group.rights().await.ok()?, self.group.mounts)))
+    }
+
+    /// The connection whose threads make the group's calls for the holder of `stream`.
+    pub(super) fn caller_for(&self, stream: &Rc<Connected>) -> Rc<Connected> {
+        self.group.in_environment(stream.epoch.get()).unwrap_or_else(|| stream.clone())
+    }
+
+    fn connection(&self, node: String, MigrationId { group, epoch }: MigrationId) -> Connected {
+        Connected {
             folders: self.folders.clone(),
             node,
-            environment: group,
+            seat: group,
+            environment: None,
+            is_closed: watch::Sender::default(),
+            announced: Cell::default(),
             epoch: Cell::new(epoch),
             group: RefCell::new(self.group.clone()),
             next_job: Cell::default(),
@@ -176,52 +230,47 @@ impl HomeTrees {
             changed_originals: Notify::new(),
             newest_version: Cell::default(),
             turns: Turns::default(),
-        });
-        self.add(&new);
+        }
+    }
+
+    fn add(&self, new: Rc<Connected>) -> Rc<Connected> {
+        let mut connected = self.group.connected.borrow_mut();
+        connected.retain(|one| one.strong_count() > 0);
+        connected.push(Rc::downgrade(&new));
         new
     }
 
-    fn add(&self, new: &Rc<Connected>) {
-        let mut connected = self.connected.borrow_mut();
-        connected.retain(|one| one.strong_count() > 0);
-        connected.push(Rc::downgrade(new));
-    }
-
-    /// Takes over the connection of an idle environment.
+    /// Takes over the connection of an idle seat.
     pub(super) async fn adopt(&self, connected: &Rc<Connected>) -> Result<(), i32> {
         let earlier = connected.group.replace(self.group.clone());
         // They are equal, or the environment would not have been offered.
         let _ = earlier.rights.get().map(|rights| self.group.rights.set(rights.clone()));
-        self.add(connected);
+        connected.announced.take();
+        self.add(connected.clone());
         self.group.held(earlier.held.get().cloned()).await.map(drop)
     }
 
-    /// The holder keeps the environment of the group, which has ended. Its files stay open unless that could block other processes.
-    pub(super) fn park(&self, environments: &Environments) {
-        let mut connected = self.connected.borrow_mut();
-        if let [only] = &connected.iter().filter_map(Weak::upgrade).collect::<Vec<_>>()[..]
+    /// The holder keeps the seat of the group, which has ended. Its files stay open unless that could block other processes.
+    pub(super) fn park(&self, seats: &Seats) {
+        if let [only] = &self.group.all().into_iter().filter(|one| one.environment.is_none()).collect::<Vec<_>>()[..]
             && !only.is_entangled.get()
         {
-            environments.park(only);
-            connected.clear();
+            seats.park(only);
+            self.group.connected.borrow_mut().retain(|one| one.as_ptr() != Rc::as_ptr(only));
         }
     }
 
     /// See [`Trees::stamp`]. There is none while two holders are connected.
     pub(super) fn stamp(&self) -> Option<Stamp> {
-        let connected = self.connected.borrow();
-        let mut all = connected.iter().filter_map(Weak::upgrade);
-        all.next().filter(|_| all.next().is_none())?.trees.get()?.stamp()
+        let all = self.group.all();
+        let first = all.first().filter(|first| all.iter().all(|one| one.epoch.get() == first.epoch.get()))?;
+        self.caller_for(first).stamp()
     }
 
     /// Closes the files of all connections when the group has ended: its locks must not outlive it, whatever its holder does.
     pub(super) fn close(&self) {
-        for connected in self.connected.borrow().iter().filter_map(Weak::upgrade) {
-            connected.originals.take();
-            if let Some(trees) = connected.trees.get().cloned() {
-                tokio::task::spawn_blocking(move || trees.close());
-            }
-        }
+        self.is_closed.set(true);
+        self.group.all().iter().for_each(|connected| connected.close());
     }
 }
 
@@ -232,7 +281,49 @@ impl Connected {
         self.node == node && last.rights.get() == Some(rights) && last.mounts == job.group.mounts
     }
 
-    /// The environment must end with its present job.
+    /// Opens the trees, unless the group has ended.
+    pub(super) async fn start(&self) -> Result<(), i32> {
+        self.trees.get_or_try_init(|| self.open()).await?;
+        if *self.is_closed.borrow() {
+            self.close();
+            return Err(libc::ESRCH);
+        }
+        Ok(())
+    }
+
+    pub(super) fn close(&self) {
+        self.is_closed.send_replace(true);
+        self.originals.take();
+        if let Some(trees) = self.trees.get().cloned() {
+            let environment = self.environment.clone();
+            let closing = tokio::task::spawn_blocking(move || trees.close());
+            tokio::task::spawn_local(async move {
+                let _ = closing.await;
+                environment.into_iter().for_each(|environment| environment.wake_followers());
+            });
+        }
+    }
+
+    /// Resolves after [`Self::close`].
+    pub(super) async fn closed(&self) {
+        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
+    }
+
+    /// See [`Trees::adopt`].
+    pub(super) fn adopt(&self, handles: &[u64]) {
+        self.trees.get().into_iter().for_each(|trees| trees.adopt(handles));
+    }
+
+    fn stamp(&self) -> Option<Stamp> {
+        self.trees.get()?.stamp()
+    }
+
+    /// The connection on which the holder waits for changes.
+    fn follower(&self) -> &Self {
+        self.environment.as_deref().unwrap_or(self)
+    }
+
+    /// The seat must end with its present job.
     pub(super) fn entangle(&self) {
         self.is_entangled.set(true);
     }
@@ -251,7 +342,7 @@ impl Connected {
             }
             self.wake_followers();
             if opens && trees.polls() {
-                self.polls.notify_one();
+                self.follower().polls.notify_one();
             }
             return answer;
         };
@@ -328,8 +419,9 @@ impl Connected {
 
     /// Any call may have read the events for which the holder's long polls wait.
     pub(super) fn wake_followers(&self) {
-        if self.trees.get().map(|trees| trees.logged()).is_some_and(|logged| self.logged.replace(logged) != logged) {
-            self.polls.notify_one();
+        let follower = self.follower();
+        if self.trees.get().map(|trees| trees.logged()).is_some_and(|logged| follower.logged.replace(logged) != logged) {
+            follower.polls.notify_one();
         }
         self.wake_for_originals();
     }
@@ -351,10 +443,26 @@ impl Connected {
 
     /// What must precede the next answers. If these may `reveal` a change, that includes the signals and input before it.
     pub(super) async fn pushes(&self, reveals: bool) -> impl Iterator<Item = Answer> {
+        let (group, mut order) = (self.group.borrow().clone(), [None, None]);
+        if reveals {
+            let mark = group.collector.collect(self.epoch.get()).await;
+            let stamp = group.in_environment(self.epoch.get()).map(|directories| directories.stamp());
+            let (last_mark, last_stamp) = self.announced.replace((mark, stamp.flatten()));
+            let has_changed = stamp.is_some_and(|stamp| stamp.is_none() || stamp != last_stamp);
+            order = [has_changed.then(Answer::refresh), mark.filter(|_| mark != last_mark).map(Answer::mark)];
+        }
+        [self.news(), self.originals().and_then(|originals| originals.push())].into_iter().chain(order).flatten()
+    }
+
+    /// See [`Trees::push`].
+    pub(super) fn news(&self) -> Option<Answer> {
+        self.trees.get()?.push()
+    }
+
+    /// See [`Collector::collect_polled`].
+    pub(super) async fn collect_polled(&self) -> Option<u64> {
         let collector = self.group.borrow().collector.clone();
-        let mark = if reveals { collector.collect(self.epoch.get()).await } else { None };
-        let news = self.trees.get().and_then(|trees| trees.push());
-        [news, self.originals().and_then(|originals| originals.push()), mark.map(Answer::mark)].into_iter().flatten()
+        collector.collect_polled(self.epoch.get()).await
     }
 
     /// The holder has gone.
@@ -371,8 +479,10 @@ impl Connected {
     async fn open(&self) -> Result<Arc<Trees>, i32> {
         let group = self.group.borrow().clone();
         let held = group.held(None).await?;
-        let (folders, pids) = (self.folders.clone(), group.pids.clone());
-        let rights = group.rights.get_or_try_init(|| blocking(move || Rights::of(&pids))).await?.clone();
+        if let Some(environment) = self.environment.as_ref().and_then(|environment| environment.trees.get()).cloned() {
+            return blocking(move || environment.join(held).map(Arc::new)).await;
+        }
+        let (folders, rights) = (self.folders.clone(), group.rights().await?.clone());
         blocking(move || Ok(Arc::new(Trees::open(&folders, rights, held)?))).await
     }
 }

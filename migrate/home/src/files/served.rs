@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_files::environment::STREAM;
 use mosix_files::memory::MemoryCall;
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NEXT_JOB, NO_FILE, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
@@ -36,11 +37,12 @@ use tokio::io::{AsyncWriteExt, BufWriter, Interest, WriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::FileEvent;
+use super::cached_contents::CachedContents;
 use super::calls::Calls;
-use super::environments::Environments;
 use super::home_trees::{Connected, HomeTrees, MAX_BATCH_DELAY};
 use super::lock_delegations::Delegations;
 use super::lock_turns::{LockedFile, Turns};
+use super::seats::Seats;
 use crate::channels::planned::checked;
 use crate::channels::stdio::{any_of, reopen};
 use crate::order::Collector;
@@ -48,10 +50,10 @@ use crate::processes::MemberEvent;
 use crate::{Event, Home};
 
 /// Maximum number of concurrent requests of one guest; further ones wait in the stream.
-const MAX_OPEN: usize = 1024;
+pub(super) const MAX_OPEN: usize = 1024;
 /// Maximum number of answers, and of their bytes, that are joined for one write.
-const MAX_BATCH: usize = 32;
-const BATCH_BYTES: usize = 32 << 10;
+pub(super) const MAX_BATCH: usize = 32;
+pub(super) const BATCH_BYTES: usize = 32 << 10;
 /// Long-poll timeout: a request that waits for a file is then answered, and the guest repeats it if needed.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Delay between a change and its report to a waiting guest, to batch changes. Most of them are the guest's own.
@@ -72,6 +74,8 @@ pub(crate) struct Served {
     user: (u32, u32),
     /// The guest may have copies of shared memory, which only a refresh makes expire.
     uses_memory: Cell<bool>,
+    /// The group had no shared memory when it left home, and has been away since.
+    pub(crate) left_without_memory: Cell<bool>,
 }
 
 struct Description {
@@ -122,6 +126,7 @@ impl Served {
             turns,
             user,
             uses_memory: Cell::new(false),
+            left_without_memory: Cell::new(false),
         })
     }
 
@@ -234,23 +239,50 @@ impl Served {
     }
 
     /// See [`HomeTrees::park`].
-    pub(crate) fn park(&self, environments: &Environments) {
-        self.trees.park(environments);
+    pub(crate) fn park(&self, seats: &Seats) {
+        self.trees.park(seats);
     }
 
-    /// Answers the requests of the group from the node `peer`, and of later jobs in its environment, until that closes the stream.
+    /// Whether the group may join an environment. Cached descriptions and shared memory need a server that sees all answers to the group.
+    pub(crate) fn may_share(&self) -> bool {
+        let has_memory = !self.left_without_memory.get() || self.uses_memory.get() || self.trees.has_exclusive_mappings();
+        !has_memory && !self.files.borrow().values().any(|description| description.cached)
+    }
+
+    /// Counts a request for the balancing.
+    pub(super) fn count(&self, file: u16, what: &What) {
+        if blocks_guest(what) {
+            self.calls.note(file);
+        }
+        if let What::Tree(_, call) = what {
+            self.calls.libraries.borrow_mut().note(call);
+        }
+    }
+
+    /// Answers the requests of the group from the node `peer`, and of later jobs in its seat, until that closes the stream.
     pub(crate) async fn serve(mut self: Rc<Self>, home: Rc<Home>, (peer, arrival): (String, MigrationId), stream: Box<dyn Connection>) {
         let (mut reader, writer) = tokio::io::split(stream);
         let (answers, queue) = mpsc::channel(MAX_OPEN);
         let open = Arc::new(Semaphore::new(MAX_OPEN));
-        let (trees, delegations) = (self.trees.connected(peer, arrival), Rc::new(Delegations::default()));
+        let (trees, delegations) = (self.trees.connected(peer.clone(), arrival), Rc::new(Delegations::default()));
+        let mut first: Option<Ask> = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.ok();
+        match first {
+            Some(Ask { file: STREAM, .. }) => {
+                drop(trees);
+                return super::environment::serve(home, self, (peer, arrival), reader, writer).await;
+            }
+            Some(_) => {}
+            None => return,
+        }
         if trees.watch(self.cached_files()).await.is_err() {
             return;
         }
         let writing = tokio::task::spawn_local(write_answers(writer, queue, trees.clone()));
-        let mut system_files = super::system_files::SystemFiles::default();
+        let mut contents = CachedContents::default();
         let (mut objects, mut fragments) = (Objects::new(self.user), Fragments::default());
-        while let Ok(Ok(ask)) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.map(|ask| fragments.join(ask)) {
+        let mut next =
+            async || if let Some(first) = first.take() { Ok(first) } else { frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await };
+        while let Ok(Ok(ask)) = next().await.map(|ask| fragments.join(ask)) {
             let Some(Ask { id, file, what }) = ask else { continue };
             if file == NEXT_JOB {
                 let Some(next) = trees.next_job.take().upgrade() else { break };
@@ -265,20 +297,8 @@ impl Served {
                 trees.entangle();
             }
             let Ok(permit) = open.clone().acquire_owned().await else { break };
-            let is_of_system = matches!(&what, What::Cached(.., call) | What::Tree(_, call) if system_files.note(call));
-            let (what, offer) = match what {
-                // A single guest has nobody to share with.
-                What::Cached(offer, user, call) => {
-                    (What::Tree(user, call), (is_of_system || home.deputies.borrow().len() > 1).then(|| (offer, home.clone())))
-                }
-                what => (what, None),
-            };
-            if blocks_guest(&what) {
-                self.calls.note(file);
-            }
-            if let What::Tree(_, call) = &what {
-                self.calls.libraries.borrow_mut().note(call);
-            }
+            let (what, shortening) = contents.unwrap(&home, what);
+            self.count(file, &what);
             if let What::Memory(call) = what {
                 self.uses_memory.set(true);
                 // At once: the next question may check for changes that precede this call.
@@ -291,17 +311,9 @@ impl Served {
                 continue;
             }
             let (served, answers, trees, delegations) = (self.clone(), answers.clone(), trees.clone(), delegations.clone());
-            let reveals = what.may_reveal_change();
-            let is_collected = matches!(&what, What::Tree(_, call) if !matches!(**call, Call::LockAndCheck { .. } | Call::TestLock { .. }));
+            let (reveals, is_collected) = (what.may_reveal_change(), what.collects_changes());
             tokio::task::spawn_local(async move {
-                let result = match (served.answer(&trees, &delegations, file, what).await, offer) {
-                    (Ok(answer), Some((offer, home))) if is_of_system => {
-                        let open = || mosix_files::node_cache::Sent::of_all_sessions(&home.node.config.state_dir);
-                        Ok(home.sent_system.borrow_mut().get_or_insert_with(open).shorten(offer, answer))
-                    }
-                    (Ok(answer), Some((offer, home))) => Ok(home.sent.borrow_mut().shorten(offer, answer)),
-                    (result, _) => result,
-                };
+                let result = shortening.apply(served.answer(&trees, &delegations, file, what).await);
                 if reveals && !is_collected {
                     trees.collect_changes().await;
                 }
@@ -316,7 +328,13 @@ impl Served {
         let _ = writing.await;
     }
 
-    async fn answer(self: &Rc<Self>, trees: &Rc<Connected>, delegations: &Delegations, file: u16, what: What) -> Result<Done, i32> {
+    pub(super) async fn answer(
+        self: &Rc<Self>,
+        trees: &Rc<Connected>,
+        delegations: &Delegations,
+        file: u16,
+        what: What,
+    ) -> Result<Done, i32> {
         match what {
             What::Tree(user, call) => match *call {
                 Call::Lock { handle, lock } => {
@@ -331,7 +349,9 @@ impl Served {
                     trees.turns.lock(&LockedFile::InTree(trees.clone(), user, handle), lock).await?;
                     trees.answer(user, Call::Check(after)).await
                 }
-                Call::SetServed(changes) => trees.set_served(user, self.copy_of(file).ok_or(libc::EPERM)?.into(), changes).await,
+                Call::SetServed(changes) => {
+                    self.trees.caller_for(trees).set_served(user, self.copy_of(file).ok_or(libc::EPERM)?.into(), changes).await
+                }
                 Call::IsServed(inode) => {
                     let found = File::from(self.copy_of(file).ok_or(libc::EBADF)?);
                     let is_it = move || found.metadata().is_ok_and(|found| (found.dev(), found.ino()) == (inode.device, inode.number));
@@ -346,7 +366,7 @@ impl Served {
                     (Io::Stream(_), UserCall::Reopen(_) | UserCall::Read { .. } | UserCall::Write { .. }) => return Err(libc::ESPIPE),
                     (Io::Stream(pipe), _) => pipe.try_clone(),
                 };
-                trees.call_served(user, copy.map_err(|_| libc::ENFILE)?, call).await
+                self.trees.caller_for(trees).call_served(user, copy.map_err(|_| libc::ENFILE)?, call).await
             }
             What::Poll if file == NO_FILE => Ok(Done::Nothing),
             What::Delegation(in_tree, step) => {

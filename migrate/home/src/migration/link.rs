@@ -11,6 +11,7 @@ use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Off
 use mosix_protocol::placement::Placement;
 use mosix_protocol::sender::{Queue, Sender, channel};
 use mosix_protocol::subject::Subject;
+use mosix_runtime::pulse::Pulse;
 use mosix_runtime::shared_connections::{self, Connection, Route};
 use mosix_runtime::shortcut::Shortcut;
 use mosix_runtime::{Node, peers, trees};
@@ -75,7 +76,10 @@ impl Link {
         let negotiated = Rc::clone(&holder);
         tokio::task::spawn_local(async move {
             let why = match connect(&home, &target, subject, (offer, placement), &negotiated).await {
-                Ok((stream, _route)) => relay(stream, stamp, lease, queue, &events, &shortcut).await,
+                Ok((stream, _route)) => {
+                    let pulse = home.node.shared_connections.pulse(&target, stamp.group);
+                    relay(stream, stamp, (lease, pulse), queue, &events, &shortcut).await
+                }
                 Err(error) => {
                     home.node.scheduler.tell(FromShim::Unreachable { name: target.clone() });
                     format!("{error:#}")
@@ -92,7 +96,7 @@ impl Link {
         tokio::task::spawn_local(async move {
             // The group is about to move: its data does not need a shortcut.
             let shortcut = Shortcut::new(events.clone());
-            let why = relay(Box::new(stream), stamp, lease, queue, &events, &shortcut).await;
+            let why = relay(Box::new(stream), stamp, (lease, Pulse::default()), queue, &events, &shortcut).await;
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
         Self { epoch: stamp.epoch, messages: Downlink::new(messages), holder: Rc::default() }
@@ -148,7 +152,8 @@ async fn connect(
     let shared = match (subject, node.id_of(target)) {
         (Subject::Burst(burst), Some(id)) if id != node.id() => {
             let peer = PeerName { name: target.to_owned(), id: id.0 };
-            shared_connections::open_offer(node, peer, (burst, group), connect_to_shim(node, target, subject, group)).await?
+            let needed = if placement.sharing.is_balanced { Capability::Environments } else { Capability::SharedConnections };
+            shared_connections::open_offer_if(needed, node, peer, (burst, group), connect_to_shim(node, target, subject, group)).await?
         }
         _ => None,
     };
@@ -160,6 +165,9 @@ async fn connect(
         if has_placement {
             frame::write_frame(&mut stream, &placement).await?;
         }
+        if route.capabilities().has(Capability::Environments) {
+            frame::write_frame(&mut stream, &placement.sharing).await?;
+        }
         let trees = match placement.trees.filter(|_| has_placement) {
             Some(_) => None,
             None => trees::compare_shared(node, &home.trees, target, &mut stream, own().await?).await?,
@@ -169,7 +177,7 @@ async fn connect(
         }
         (Box::new(stream), Some(route), trees)
     } else {
-        let stream = connect_to_shim(node, target, subject, group).await?;
+        let stream = connect_to_shim(node, target, if placement.sharing.is_balanced { Subject::Offer } else { subject }, group).await?;
         connecting = started.elapsed();
         let (stream, trees) = trees::compare(node, &home.trees, target, stream, own().await?).await?;
         holder.set(Negotiated { capabilities: Capabilities::of(&stream), has_placement: false });
@@ -189,17 +197,17 @@ async fn connect(
 async fn relay(
     stream: Box<dyn Connection>,
     stamp: MigrationId,
-    lease: Lease,
+    (lease, pulse): (Lease, Pulse),
     queue: Queue<ToHolder>,
     events: &mpsc::Sender<Event>,
     shortcut: &DataPath,
 ) -> String {
     let (reader, writer) = tokio::io::split(stream);
-    let reading = read(reader, stamp, lease, events, shortcut);
+    let reading = read(reader, stamp, (lease, &pulse), events, shortcut);
     tokio::pin!(reading);
     tokio::select! {
         why = &mut reading => why,
-        written = queue.write(writer, ToHolder::Beat, lease.beat()) => match written {
+        written = queue.write_beside(writer, ToHolder::Beat, lease.beat(), pulse.beaten()) => match written {
             Ok(()) => "closed".into(),
             // The holder's last messages, such as the guest's exit status, may still be unread.
             Err(_) => reading.await,
@@ -210,12 +218,12 @@ async fn relay(
 async fn read(
     mut reader: ReadHalf<Box<dyn Connection>>,
     stamp: MigrationId,
-    lease: Lease,
+    (lease, pulse): (Lease, &Pulse),
     events: &mpsc::Sender<Event>,
     shortcut: &DataPath,
 ) -> String {
     loop {
-        let Ok(result) = tokio::time::timeout(lease.home(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await else {
+        let Some(result) = pulse.listen(lease.home(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await else {
             return format!("silent for {} ms", lease.home().as_millis());
         };
         let message = match (result, shortcut.get()) {

@@ -77,24 +77,43 @@ impl DeputyTask {
         }
         let Member { uid, sid, .. } = self.plan.root;
         let burst = u64::from(uid) << 32 | u64::from(sid.cast_unsigned());
-        let subject = if self.body.is_some() && self.info.borrow().placed.is_some() {
-            subject::Subject::Burst(burst)
-        } else {
-            subject::Subject::Offer
-        };
-        let mut placement = Placement::default();
-        if matches!(subject, subject::Subject::Burst(_)) {
+        let (mut placement, id) = (Placement::default(), self.machine.migration_id());
+        let is_placed = self.body.is_some() && self.info.borrow().placed.is_some();
+        if is_placed {
             self.describe_unstarted(&mut placement).await;
             let job = placement.unstarted.as_ref().and(self.files.served()).zip(Rights::of(&[self.plan.root.pid]).ok());
-            let epoch = self.machine.migration_id().epoch;
-            placement.environment = job.and_then(|(served, rights)| self.home.environments.reserve(&destination, &rights, served, epoch));
+            placement.environment = job.and_then(|(served, rights)| self.home.seats.reserve(&destination, &rights, served, id.epoch));
         }
+        (placement.sharing.key, placement.sharing.is_balanced) =
+            (self.admit_to_environment(id, &destination, &placement).await, !is_placed);
+        let subject = if is_placed || placement.sharing.key.is_some() { subject::Subject::Burst(burst) } else { subject::Subject::Offer };
         let (Some(offer), Some(migration)) = (self.offer(), &mut self.migration) else {
             return Some(On::Cancel { why: "the move was cancelled".into() }.into());
         };
         migration.progress(format!("asking {destination}"));
         migration.connect(Link::open(&self.home, destination, subject, (offer, placement), self.events.clone(), self.channels.shortcut()));
         None
+    }
+
+    /// Lets the group join an environment on `destination`, and returns the key for that. `None`: it needs a file server of its own.
+    async fn admit_to_environment(&self, id: MigrationId, destination: &str, placement: &Placement) -> Option<u64> {
+        let served = self.files.served()?;
+        if destination == self.node.identity.name() {
+            // A checkpoint leaves the group where it is.
+            served.left_without_memory.update(|has_none| has_none && self.order().is_some_and(|order| order.is_checkpoint()));
+            return None;
+        }
+        if self.body.is_some() {
+            let pids: Vec<i32> = self.plan.members().map(|member| member.pid).collect();
+            let examine = move || !pids.into_iter().any(maps_shared_memory);
+            served.left_without_memory.set(placement.precedes_program || tokio::task::spawn_blocking(examine).await.unwrap_or(false));
+        }
+        // Packets pass no gate, and a guest with sockets has mounts of its own.
+        if !served.may_share() || self.network.is_some() {
+            return None;
+        }
+        self.home.offered.add(id, destination, served);
+        served.trees().key().await
     }
 
     /// Fills in what the destination must know of a job that is held before its first instruction.
@@ -419,4 +438,9 @@ impl DeputyTask {
         self.migration.iter().for_each(|migration| migration.send(ToHolder::Agent(ToAgent::Kill)));
         self.holder.kill_guest();
     }
+}
+
+fn maps_shared_memory(pid: i32) -> bool {
+    let maps = mosix_sys::procfs::text(pid, "maps").unwrap_or_default();
+    mosix_sys::procfs::maps(&maps).any(|mapping| mapping.is_shared() && mapping.name.starts_with("/dev/shm/"))
 }

@@ -15,6 +15,7 @@ use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompat
 pub(super) use yamux::Mode;
 
 use super::Connection;
+use crate::pulse::{Pulse, Watched};
 
 /// An end that has this many streams opens no more.
 const MAX_STREAMS: usize = 1024;
@@ -25,7 +26,7 @@ const WINDOW_GROWTH_BYTES: usize = 16 << 20;
 /// Maximum size of a frame, and of a write to the connection.
 const FRAME_BYTES: usize = 64 << 10;
 
-type Frames = Compat<Join<ReadHalf<Box<dyn Connection>>, WriteHalf<SimplexStream>>>;
+type Frames = Compat<Join<Watched<ReadHalf<Box<dyn Connection>>>, WriteHalf<SimplexStream>>>;
 
 /// When a connection is closed.
 #[derive(Debug, Clone, Copy)]
@@ -73,6 +74,7 @@ pub(super) struct Multiplexer {
     /// yamux must be polled to notice a new stream.
     opened: Notify,
     pub(super) peer: Cell<Capabilities>,
+    pub(super) pulse: Pulse,
 }
 
 impl Multiplexer {
@@ -89,9 +91,16 @@ impl Multiplexer {
         // Writes of yamux must neither block nor fail. It reads nothing while its answer to a ping waits, so two ends could deadlock; and
         // after a failed write it would not read the peer's last messages. The buffer also joins the frames of several streams.
         let ((reader, writer), (unsent, buffer)) = (tokio::io::split(connection), tokio::io::simplex(usize::MAX));
+        let (pulse, reader) = Pulse::watch(reader);
         let session = Some(yamux::Connection::new(tokio::io::join(reader, buffer).compat(), config, mode)).into();
-        let end =
-            Rc::new(Self { session, streams: Users::default(), holds: Users::default(), opened: Notify::new(), peer: Cell::default() });
+        let end = Rc::new(Self {
+            session,
+            streams: Users::default(),
+            holds: Users::default(),
+            opened: Notify::new(),
+            peer: Cell::default(),
+            pulse,
+        });
         (end.clone(), end.run(send(unsent, writer), timeouts, accept))
     }
 

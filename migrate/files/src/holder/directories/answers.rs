@@ -7,17 +7,18 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyXattr, Request, TimeOrNow,
+    ReplyXattr, TimeOrNow,
 };
 
 use super::guest::{Guest, OpenFile};
+use super::job::Caller;
 use super::mount_points::is_mount_point;
 use super::name_leases::LEASE;
 use super::names::{Known, Moment, Names, Shown};
 use super::special::answer_lookup;
 use crate::holder::shared_descriptors::filesystem::FOREVER;
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Entry, Time, User, Value};
+use crate::trees::protocol::{Attributes, Call, Entry, Time, Value};
 
 /// Does something with a result, or answers its error.
 macro_rules! some {
@@ -31,7 +32,7 @@ macro_rules! some {
 pub(super) use some;
 
 /// What may be told to this user without asking home. What leads to a node is held for the kernel.
-pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known {
+pub(super) fn find(guest: &Guest, user: Caller, folder: u64, name: &[u8]) -> Known {
     if let Some(shown) = guest.mount_points.find(folder, name) {
         return Known::Node(shown);
     }
@@ -51,22 +52,24 @@ pub(super) fn find(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Known
     known
 }
 
-pub(super) fn found(guest: &Arc<Guest>, tid: u32, (folder, name): (u64, &[u8]), known: Known, reply: ReplyEntry) {
+pub(super) fn found(guest: &Arc<Guest>, thread: (Caller, u32), (folder, name): (u64, &[u8]), known: Known, reply: ReplyEntry) {
     match known {
-        Known::Node(shown) => answer_lookup(guest, tid, shown, reply),
+        Known::Node(shown) => answer_lookup(guest, thread, shown, reply),
         _ => absent(guest, (folder, name), |names| names.find(folder, name) == Known::Absent, reply),
     }
 }
 
-pub(super) fn look(guest: &Arc<Guest>, (user, tid): (User, u32), folder: u64, name: Vec<u8>, reply: ReplyEntry) {
+pub(super) fn look(guest: &Arc<Guest>, (user, tid): (Caller, u32), folder: u64, name: Vec<u8>, reply: ReplyEntry) {
     let entry = some!(guest.entry(folder, &name), reply);
-    look_then(guest, user, folder, entry, None, move |guest, moment, result| entry_is(guest, tid, (folder, &name), moment, result, reply));
+    look_then(guest, user, folder, entry, None, move |guest, moment, result| {
+        entry_is(guest, (user, tid), (folder, &name), moment, result, reply)
+    });
 }
 
 /// Asks where a name leads. The answer includes the guest's earlier writes to that file. `found` is the node of an earlier try.
 pub(super) fn look_then(
     guest: &Arc<Guest>,
-    user: User,
+    user: Caller,
     folder: u64,
     entry: Entry,
     found: Option<u64>,
@@ -83,7 +86,7 @@ pub(super) fn look_then(
 /// Answers where a name leads.
 pub(super) fn entry_is(
     guest: &Arc<Guest>,
-    tid: u32,
+    thread: (Caller, u32),
     (folder, name): (u64, &[u8]),
     moment: Moment,
     result: Result<Value, Errno>,
@@ -91,7 +94,7 @@ pub(super) fn entry_is(
 ) {
     match result {
         Err(error) if error.code() == libc::ENOENT => absent(guest, (folder, name), |names| names.miss(folder, name, moment), reply),
-        result => answer_lookup(guest, tid, some!(hold(guest, (folder, name), moment, result), reply), reply),
+        result => answer_lookup(guest, thread, some!(hold(guest, (folder, name), moment, result), reply), reply),
     }
 }
 
@@ -143,10 +146,9 @@ pub(super) fn attributes_are(guest: &Guest, node: u64, moment: Moment, result: R
     }
 }
 
-pub(super) fn remove(guest: &Arc<Guest>, request: &Request, parent: INodeNo, name: &OsStr, is_folder: bool, reply: ReplyEmpty) {
+pub(super) fn remove(guest: &Arc<Guest>, user: Caller, parent: INodeNo, name: &OsStr, is_folder: bool, reply: ReplyEmpty) {
     let entry = some!(guest.entry(parent.0, name.as_bytes()), reply);
     let name = entry.name.clone();
-    let user = guest.user(request);
     let node = lock(&guest.names).named(parent.0, &name);
     guest.before_unlink(node, move |guest| {
         guest.change(
@@ -164,22 +166,21 @@ pub(super) fn remove(guest: &Arc<Guest>, request: &Request, parent: INodeNo, nam
 }
 
 /// How the kernel is to treat an open file.
-pub(super) fn opened(guest: &Guest, node: u64, handle: u64, is_watched: bool, flags: i32) -> FopenFlags {
+pub(super) fn opened(guest: &Guest, user: Caller, (node, handle): (u64, u64), is_watched: bool, flags: i32) -> FopenFlags {
     let is_written = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let appends = flags & libc::O_APPEND != 0 && is_written;
-    let is_cached = is_watched && !appends && flags & libc::O_DIRECT == 0 && !lock(&guest.names).is_also_served(node);
-    guest.add(handle, OpenFile { node, is_cached, is_written, writer: None });
-    match (is_cached, lock(&guest.names).open(node, handle, is_cached)) {
-        (false, _) => FopenFlags::FOPEN_DIRECT_IO,
-        (true, true) => FopenFlags::FOPEN_KEEP_CACHE,
-        (true, false) => FopenFlags::empty(),
+    let is_cached = is_watched && !appends && flags & libc::O_DIRECT == 0;
+    match guest.add(handle, OpenFile { node, job: user.job, is_cached, is_written, writer: None }) {
+        None => FopenFlags::FOPEN_DIRECT_IO,
+        Some(true) => FopenFlags::FOPEN_KEEP_CACHE,
+        Some(false) => FopenFlags::empty(),
     }
 }
 
 pub(super) fn created(
     guest: &Guest,
     (folder, name): (u64, &[u8]),
-    (handle, user, flags): (u64, User, i32),
+    (handle, user, flags): (u64, Caller, i32),
     moment: Moment,
     result: Result<Value, Errno>,
     reply: ReplyCreate,
@@ -187,7 +188,7 @@ pub(super) fn created(
     match result {
         Ok(Value::Opened { attributes, is_watched, .. }) => {
             let shown = learn(guest, (folder, name), moment, attributes);
-            let how = opened(guest, shown.node, handle, is_watched, flags);
+            let how = opened(guest, user, (shown.node, handle), is_watched, flags);
             if is_watched {
                 guest.may_write((shown.node, handle), user, flags, attributes, true);
             }

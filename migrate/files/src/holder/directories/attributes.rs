@@ -8,10 +8,11 @@ use fuser::{Errno, ReplyEmpty, ReplyXattr};
 
 use super::answers::{answer, sized, some};
 use super::guest::Guest;
+use super::job::Caller;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
 use crate::lock;
 use crate::trees::nameless::REFERENCE;
-use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, User, Value};
+use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, Value};
 
 /// Exists on files on which the guest has a lock.
 pub(super) const LOCKED: &str = "trusted.mosix.locked";
@@ -28,15 +29,15 @@ pub(crate) fn served_names(names: &[u8]) -> Vec<u8> {
     names.split_inclusive(|byte| *byte == 0).filter(|name| is_served(name)).collect::<Vec<_>>().concat()
 }
 
-pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
+pub(super) fn get(guest: &Arc<Guest>, user: Caller, node: u64, name: &OsStr, size: u32, reply: ReplyXattr) {
     if let Some(value) = guest.identity_attribute(name.as_bytes()) {
         return sized(reply, size, Ok(Value::Bytes(value)));
     }
     if name == LOCKED {
-        return sized(reply, size, if guest.has_lock(node) { Ok(Value::Bytes(b"1".into())) } else { Err(Errno::ENODATA) });
+        return sized(reply, size, if guest.has_lock(user.job, node) { Ok(Value::Bytes(b"1".into())) } else { Err(Errno::ENODATA) });
     }
     if name == CLAIM_TO_READ || name == CLAIM_TO_WRITE {
-        return guest.claim_then(node, name == CLAIM_TO_WRITE, move |result| {
+        return guest.claim_then(user.job, node, name == CLAIM_TO_WRITE, move |result| {
             sized(reply, size, Ok(Value::Bytes(result.err().unwrap_or_else(|| GRANTED.into()).into_bytes())));
         });
     }
@@ -57,7 +58,7 @@ pub(super) fn get(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, size:
 }
 
 /// Sets an attribute to a value with the flags of setxattr(2), or removes it. That changes the file's `st_ctime`, and an access list also its mode.
-pub(super) fn set(guest: &Arc<Guest>, user: User, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
+pub(super) fn set(guest: &Arc<Guest>, user: Caller, node: u64, name: &OsStr, value: Option<(&[u8], i32)>, reply: ReplyEmpty) {
     let (file, name) = (some!(guest.place(node, None), reply), name.as_bytes().to_vec());
     let is_about_rights = name.starts_with(b"system.");
     let denies_search = name == ACCESS_LIST && value.is_some_and(|(list, _)| denies_owner_search(list));
@@ -80,7 +81,7 @@ fn denies_owner_search(list: &[u8]) -> bool {
     list.get(6).is_some_and(|permissions| permissions & 1 == 0)
 }
 
-pub(super) fn list(guest: &Arc<Guest>, user: User, node: u64, size: u32, reply: ReplyXattr) {
+pub(super) fn list(guest: &Arc<Guest>, user: Caller, node: u64, size: u32, reply: ReplyXattr) {
     let file = some!(guest.place(node, None), reply);
     guest.call(user, Call::ListAttributes(file), move |_, _, result| {
         sized(reply, size, result.map(|value| if let Value::Bytes(names) = value { Value::Bytes(served_names(&names)) } else { value }));

@@ -10,9 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::closing::Closing;
+use super::job::Caller;
+use crate::environment::JobId;
 use crate::holder::write_queue::{Queued, Then, WriteQueue};
 use crate::protocol::CHUNK_BYTES;
-use crate::trees::protocol::{Attributes, Call, Changes, Step, Time, User};
+use crate::trees::protocol::{Attributes, Call, Changes, Step, Time};
 
 /// Most bytes that home has not written yet. Whoever writes more waits.
 const MAX_BYTES: usize = 16 * CHUNK_BYTES as usize;
@@ -28,6 +30,8 @@ pub(super) struct Behind {
     /// Attributes of those that are new, as the guest's kernel has them, by node. Times may differ from home's.
     new: BTreeMap<u64, Attributes>,
     queue: WriteQueue<Taken>,
+    /// The last step of each job, until home has done it.
+    jobs: BTreeMap<JobId, u64>,
     /// Handles of the steps that home is doing.
     storing: BTreeSet<u64>,
     /// The last step at the last look.
@@ -63,7 +67,7 @@ impl Queued for Taken {
 
 struct Written {
     node: u64,
-    user: User,
+    user: Caller,
     /// Its last step.
     last: u64,
     /// Why steps were dropped, until the guest has been told when it closed the file.
@@ -87,7 +91,7 @@ pub(super) enum Answer {
 
 impl Behind {
     /// The guest may write to a file. With `attributes` if home has just made or emptied it.
-    pub(super) fn add(&mut self, (node, handle): (u64, u64), user: User, attributes: Option<Attributes>) {
+    pub(super) fn add(&mut self, (node, handle): (u64, u64), user: Caller, attributes: Option<Attributes>) {
         let is_open = self.files.values().any(|file| file.node == node);
         self.files.insert(handle, Written { node, user, last: 0, error: None, has_failed: false, is_closed: false });
         match attributes.filter(|_| !is_open) {
@@ -121,6 +125,16 @@ impl Behind {
     /// Home lacks something.
     pub(super) fn is_behind(&self) -> bool {
         !self.queue.is_empty() || self.closing.is_any()
+    }
+
+    /// The jobs of which it lacks something. One may come several times.
+    pub(super) fn late_jobs(&self) -> impl Iterator<Item = JobId> {
+        self.jobs.keys().copied().chain(self.closing.jobs())
+    }
+
+    /// The last step of a job; 0: none that home has not done.
+    pub(super) fn last_of_job(&self, job: JobId) -> u64 {
+        self.jobs.get(&job).copied().unwrap_or(0)
     }
 
     /// The last step.
@@ -157,33 +171,41 @@ impl Behind {
         let bytes = data.to_vec();
         let step = if let Some(offset) = offset { Step::Write { offset, bytes } } else { Step::Append(bytes) };
         file.last = self.queue.push(Taken { handle, step });
+        self.jobs.insert(file.user.job, file.last);
         Answer::Written { waits: self.queue.unfinished_bytes() > MAX_BYTES }
     }
 
     /// Takes changes of attributes if they will certainly be allowed. Returns the new ones.
-    pub(super) fn set(&mut self, node: u64, user: User, changes: &Changes) -> Option<Attributes> {
+    pub(super) fn set(&mut self, node: u64, user: Caller, changes: &Changes) -> Option<Attributes> {
         let attributes = self.new.get_mut(&node).filter(|file| is_allowed(file, user, changes))?;
         // Home does it as the user who has opened the file.
         let (handle, file) =
             self.files.iter_mut().find(|(_, file)| file.node == node && file.user == user && file.error.is_none() && !file.is_closed)?;
         change(attributes, changes);
         file.last = self.queue.push(Taken { handle: *handle, step: Step::Set(*changes) });
+        self.jobs.insert(user.job, file.last);
         Some(*attributes)
     }
 
     /// What home is to do next, and to which files, unless it still has something to do.
-    pub(super) fn next(&mut self) -> Option<(User, Vec<u64>, Call)> {
+    pub(super) fn next(&mut self) -> Option<(Caller, Vec<u64>, Call)> {
         let (mut bytes, mut user) = (0, None);
         let batch = self.queue.begin(|taken| {
             let own = self.files.get(&taken.handle).map(|file| file.user);
             bytes += taken.bytes();
-            *user.get_or_insert(own) == own && bytes <= CHUNK_BYTES as usize
+            user.get_or_insert(own).as_deref() == own.as_deref() && bytes <= CHUNK_BYTES as usize
         });
         // A file is removed only when home has done its steps.
         let user = user??;
         self.storing = batch.iter().map(|taken| taken.handle).collect();
         let nodes = self.storing.iter().filter_map(|handle| self.files.get(handle)).map(|file| file.node).collect();
         Some((user, nodes, Call::StoreAll(batch.into_iter().map(|taken| (taken.handle, taken.step)).collect())))
+    }
+
+    /// The files that lose steps by this argument of [`Self::stored`].
+    pub(super) fn nodes_of(&self, failed: &Result<Vec<(u64, i32)>, i32>) -> Vec<u64> {
+        let has_failed = |handle: &&u64| failed.as_ref().map_or(true, |failed| failed.iter().any(|(other, _)| other == *handle));
+        self.storing.iter().filter(has_failed).filter_map(|handle| Some(self.files.get(handle)?.node)).collect()
     }
 
     /// Home has done that, but for what it could not do by these handles; or nothing. Returns who has waited for it.
@@ -194,7 +216,9 @@ impl Behind {
                 (file.error, file.has_failed) = (Some(*error), false);
             }
         }
-        self.queue.finish(None, |taken| failed.iter().any(|(handle, _)| *handle == taken.handle))
+        let waiting = self.queue.finish(None, |taken| failed.iter().any(|(handle, _)| *handle == taken.handle));
+        self.jobs.retain(|_, last| !self.queue.is_done(*last));
+        waiting
     }
 
     /// Home is to do more at once: there is much, or somebody waits.
@@ -213,9 +237,9 @@ impl Behind {
         self.queue.first_queued().is_some_and(|first| first <= seen)
     }
 
-    /// Something was not done, and the guest may not know that.
-    pub(super) fn has_errors(&self) -> bool {
-        self.files.values().any(|file| file.error.is_some())
+    /// Something of a job was not done, and the job may not know that.
+    pub(super) fn has_errors(&self, job: JobId) -> bool {
+        self.files.values().any(|file| file.user.job == job && file.error.is_some())
     }
 
     /// The same for one open file.
@@ -237,7 +261,7 @@ impl Behind {
 }
 
 /// Whether the owner of a file, or root, may do this to it anywhere.
-fn is_allowed(file: &Attributes, user: User, changes: &Changes) -> bool {
+fn is_allowed(file: &Attributes, user: Caller, changes: &Changes) -> bool {
     const SPECIAL: u32 = libc::S_ISUID | libc::S_ISGID | libc::S_ISVTX;
     let keeps_owner = changes.uid.is_none_or(|uid| uid == file.uid) && changes.gid.is_none_or(|gid| gid == file.gid);
     file.uid == user.uid && keeps_owner && (file.mode | changes.mode.unwrap_or(0)) & SPECIAL == 0
@@ -261,7 +285,11 @@ mod tests {
     use super::*;
 
     const FILE: u64 = 7;
-    const ANNA: User = User { uid: 1000, gid: 100 };
+    const ANNA: Caller = caller(1000, 100);
+
+    const fn caller(uid: u32, gid: u32) -> Caller {
+        Caller { user: crate::trees::protocol::User { uid, gid }, job: JobId::NONE }
+    }
     const DONE: Answer = Answer::Written { waits: false };
 
     fn with_file() -> Behind {
@@ -329,7 +357,7 @@ mod tests {
         behind.stored(Ok(vec![(FILE, libc::ENOSPC)]));
         assert_eq!(next(&mut behind), [(8, Step::Append(b"x".to_vec()))], "what followed in the same file is dropped");
         behind.stored(Ok(vec![]));
-        assert!(!behind.is_behind() && behind.has_errors());
+        assert!(!behind.is_behind() && behind.has_errors(JobId::NONE));
         assert_eq!(behind.write(FILE, Some(2), b"c"), Answer::Failed(libc::ENOSPC));
         assert_eq!((behind.write(FILE, Some(2), b"c"), behind.set(20, ANNA, &Changes::default())), (Answer::AskHome, None));
         assert_eq!(behind.take_error(8), None);
@@ -347,13 +375,13 @@ mod tests {
         let none = Changes::default();
         assert!(set(&mut behind, Changes { uid: Some(1000), modified: Some(Time::At(5, 6)), ..none }));
         assert!(!set(&mut behind, Changes { uid: Some(0), ..none }) && !set(&mut behind, Changes { mode: Some(0o4755), ..none }));
-        assert!(behind.set(20, User { uid: 0, gid: 0 }, &none).is_none());
+        assert!(behind.set(20, caller(0, 0), &none).is_none());
         behind.share(20);
         assert_eq!((set(&mut behind, none), behind.write(FILE, Some(0), b"a")), (false, DONE));
         behind.add((21, 8), ANNA, None);
         assert!(behind.set(21, ANNA, &none).is_none());
         let annas = Attributes { mode: libc::S_IFREG | 0o666, uid: 1000, gid: 100, links: 1, ..Attributes::default() };
-        behind.add((22, 9), User { uid: 1001, gid: 100 }, Some(annas));
+        behind.add((22, 9), caller(1001, 100), Some(annas));
         assert!(behind.set(22, ANNA, &none).is_none(), "another user has opened it, who may not");
     }
 
@@ -368,10 +396,10 @@ mod tests {
     #[test]
     fn another_users_steps_go_by_themselves() {
         let mut behind = with_file();
-        behind.add((21, 8), User { uid: 0, gid: 0 }, None);
+        behind.add((21, 8), caller(0, 0), None);
         behind.write(8, None, b"root's");
         behind.write(FILE, Some(0), b"Anna's");
-        assert!(matches!(behind.next(), Some((User { uid: 0, .. }, nodes, Call::StoreAll(steps))) if nodes == [21] && steps.len() == 1));
+        assert!(matches!(behind.next(), Some((user, nodes, Call::StoreAll(steps))) if user.uid == 0 && nodes == [21] && steps.len() == 1));
         behind.stored(Ok(vec![]));
         assert_eq!(next(&mut behind).len(), 1);
     }
@@ -389,5 +417,20 @@ mod tests {
         let mut behind = with_file();
         behind.write(FILE, Some(0), b"a");
         assert_eq!((behind.is_old(), behind.is_urgent(), behind.is_old()), (false, false, true));
+    }
+
+    #[test]
+    fn a_job_neither_waits_for_the_writes_of_a_sibling_nor_gets_their_errors() {
+        let (mut behind, jobs) = (Behind::default(), [1, 2].map(JobId));
+        behind.add((20, 7), Caller { job: jobs[0], ..ANNA }, None);
+        behind.add((21, 8), Caller { job: jobs[1], ..ANNA }, None);
+        behind.write(7, Some(0), b"lost");
+        assert_eq!((behind.late_jobs().collect::<Vec<_>>(), jobs.map(|job| behind.last_of_job(job))), (vec![jobs[0]], [1, 0]));
+        behind.write(8, Some(0), b"kept");
+        assert!(matches!(behind.next(), Some((_, _, Call::StoreAll(steps))) if steps.len() == 2), "one batch serves both");
+        let failed = Ok(vec![(7, libc::ENOSPC)]);
+        assert_eq!(behind.nodes_of(&failed), [20]);
+        behind.stored(failed);
+        assert_eq!((jobs.map(|job| behind.has_errors(job)), behind.late_jobs().next()), ([true, false], None));
     }
 }

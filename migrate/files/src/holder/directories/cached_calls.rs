@@ -3,19 +3,20 @@
 use std::sync::Arc;
 
 use super::guest::Guest;
+use super::job::Caller;
 use crate::lock;
 use crate::node_cache::Offer;
 use crate::protocol::{Done, NO_FILE, What};
-use crate::trees::protocol::{Call, NODE_CACHE, User, Value};
+use crate::trees::protocol::{Call, NODE_CACHE, Value};
 
 type Then = Box<dyn FnOnce(Result<Done, i32>) + Send>;
 
 impl Guest {
     /// `then` gets a complete answer.
-    pub(super) fn send(self: &Arc<Self>, user: User, call: Call, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
-        match self.node_cache.get().and_then(|store| store.offer()).filter(|_| self.home_can(NODE_CACHE) && self.only_reads(&call)) {
+    pub(super) fn send(self: &Arc<Self>, user: Caller, call: Call, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
+        match self.node_cache.as_ref().and_then(|store| store.offer()).filter(|_| self.home_can(NODE_CACHE) && self.only_reads(&call)) {
             Some(offer) => self.send_cached(offer, user, call, Box::new(then)),
-            None => self.shared().home.ask_then(NO_FILE, &What::Tree(user, Box::new(call)), then),
+            None => self.shared().home.ask_for(user.job, NO_FILE, &What::Tree(*user, Box::new(call)), then),
         }
     }
 
@@ -28,11 +29,11 @@ impl Guest {
         }
     }
 
-    fn send_cached(self: &Arc<Self>, offer: Offer, user: User, call: Call, then: Then) {
+    fn send_cached(self: &Arc<Self>, offer: Offer, user: Caller, call: Call, then: Then) {
         let guest = self.clone();
-        self.shared().home.ask_then(NO_FILE, &What::Cached(offer, user, Box::new(call.clone())), move |answer| {
+        self.shared().home.ask_for(user.job, NO_FILE, &What::Cached(offer, *user, Box::new(call.clone())), move |answer| {
             let Ok(Done::Cached(mut outcome, contents)) = answer else { return then(answer) };
-            if !guest.node_cache.get().is_some_and(|store| store.complete(&mut outcome, contents)) {
+            if !guest.node_cache.as_ref().is_some_and(|store| store.complete(&mut outcome, contents)) {
                 match &mut outcome.result {
                     // The first read fetches them.
                     Ok(Value::Opened { contents, .. }) => *contents = None,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::environment::JobId;
 use crate::holder::write_queue::Then;
 
 /// A descriptor that was closed is taken for one of several after so many looks. The kernel tells of the last one at once, but this process may have no CPU.
@@ -10,7 +11,7 @@ const MAX_LOOKS: u8 = 50;
 #[derive(Default)]
 pub(super) struct Closing {
     /// By handle.
-    files: BTreeMap<u64, State>,
+    files: BTreeMap<u64, (JobId, State)>,
     /// Each waiter with the handles that were closing when it began. Later closes must not starve it.
     waiting: Vec<(BTreeSet<u64>, Then)>,
 }
@@ -28,14 +29,19 @@ impl Closing {
         !self.files.is_empty()
     }
 
-    /// The guest has closed a descriptor.
-    pub(super) fn may_close(&mut self, handle: u64) {
-        self.files.entry(handle).or_insert(State::Maybe { looks: 0 });
+    /// The job of each file.
+    pub(super) fn jobs(&self) -> impl Iterator<Item = JobId> {
+        self.files.values().map(|(job, _)| *job)
+    }
+
+    /// A job has closed a descriptor.
+    pub(super) fn may_close(&mut self, job: JobId, handle: u64) {
+        self.files.entry(handle).or_insert((job, State::Maybe { looks: 0 }));
     }
 
     /// It was the last one.
     pub(super) fn closes(&mut self, handle: u64) {
-        self.files.entry(handle).and_modify(|state| *state = State::Asked);
+        self.files.entry(handle).and_modify(|(_, state)| *state = State::Asked);
     }
 
     /// Home has closed the file, or the guest has turned out to keep it open. Returns who has waited for that.
@@ -46,7 +52,7 @@ impl Closing {
 
     /// Looks at what may have been closed. Returns who need not wait any more.
     pub(super) fn expire(&mut self) -> Vec<Then> {
-        self.files.retain(|_, state| match state {
+        self.files.retain(|_, (_, state)| match state {
             State::Maybe { looks } => {
                 *looks += 1;
                 *looks < MAX_LOOKS
@@ -61,12 +67,13 @@ impl Closing {
         self.waiting.extract_if(.., |(handles, _)| handles.is_empty()).map(|(_, then)| then).collect()
     }
 
-    /// Remembers what is to be done when home has closed all. Returns it if that is so.
-    pub(super) fn when_closed(&mut self, then: Then) -> Option<Then> {
-        if !self.is_any() {
+    /// Remembers what is to be done when home has closed all of a job. Returns it if that is so.
+    pub(super) fn when_closed(&mut self, job: JobId, then: Then) -> Option<Then> {
+        let handles: BTreeSet<u64> = self.files.iter().filter(|(_, (own, _))| *own == job).map(|(handle, _)| *handle).collect();
+        if handles.is_empty() {
             return Some(then);
         }
-        self.waiting.push((self.files.keys().copied().collect(), then));
+        self.waiting.push((handles, then));
         None
     }
 }
@@ -78,22 +85,22 @@ mod tests {
     #[test]
     fn a_later_close_does_not_delay_a_waiter() {
         let mut closing = Closing::default();
-        closing.may_close(7);
-        assert!(closing.when_closed(Box::new(|| ())).is_none());
-        closing.may_close(8);
+        closing.may_close(JobId::NONE, 7);
+        assert!(closing.when_closed(JobId::NONE, Box::new(|| ())).is_none());
+        closing.may_close(JobId::NONE, 8);
         assert_eq!((closing.closed(7).len(), closing.is_any()), (1, true));
     }
 
     #[test]
     fn what_may_have_been_closed_is_waited_for_but_not_for_long() {
         let mut closing = Closing::default();
-        let waits = |closing: &mut Closing| closing.when_closed(Box::new(|| ())).is_none();
+        let waits = |closing: &mut Closing| closing.when_closed(JobId::NONE, Box::new(|| ())).is_none();
         assert!(!waits(&mut closing));
-        closing.may_close(7);
+        closing.may_close(JobId::NONE, 7);
         assert!(waits(&mut closing) && closing.is_any());
         assert!((1..MAX_LOOKS).all(|_| closing.expire().is_empty()));
         assert_eq!((closing.expire().len(), closing.is_any()), (1, false));
-        closing.may_close(7);
+        closing.may_close(JobId::NONE, 7);
         closing.closes(7);
         closing.closes(8);
         assert!(waits(&mut closing) && (0..=MAX_LOOKS).all(|_| closing.expire().is_empty()));

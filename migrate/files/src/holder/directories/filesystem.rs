@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
@@ -20,16 +20,19 @@ use fuser::{
 use super::answers::{answer, attr, attributes_are, created, data, entry_is, find, found, kind, look, made, remove, some, time, ttl};
 use super::attributes;
 use super::guest::{Delivery, Guest};
+use super::job::Caller;
 use super::listing::{self, Item, read_plus, read_then};
+use super::metadata;
 use super::mount_points;
-use super::names::{Known, Moment, NO_NAME, ROOT, Shown};
+use super::names::{Known, Moment, NO_NAME, ROOT};
 use super::opens;
 use super::writes::{self, RangeCopy};
 use crate::holder::long_writes::Piece;
 use crate::holder::order::Target;
+use crate::holder::requests::ToJob;
 use crate::holder::shared::Patience;
-use crate::holder::shared_descriptors::delegation::{Key, wait_for};
-use crate::holder::shared_descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, process_of, tell_holder};
+use crate::holder::shared_descriptors::delegation::Key;
+use crate::holder::shared_descriptors::filesystem::{FOREVER, MAX_BACKGROUND, lock_of, tell_holder};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
@@ -55,9 +58,24 @@ const WANTED: [InitFlags; 10] = [
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
 
 impl TreeSystem {
-    /// Each request that changes something begins with this.
-    fn before_change(&self, request: &Request) {
-        self.0.shared().before_change(request.pid(), Target::Trees);
+    /// Each request that changes something does so by this: `change` follows the caller's earlier output.
+    fn in_order(&self, request: &Request, change: impl FnOnce(&Arc<Guest>, Caller) + Send + 'static) {
+        self.in_order_by((self.0.user(request), request.pid()), change);
+    }
+
+    fn in_order_by(&self, (user, tid): (Caller, u32), change: impl FnOnce(&Arc<Guest>, Caller) + Send + 'static) {
+        let (guest, job) = (self.0.clone(), self.0.job(user.job));
+        let shared = job.shared();
+        let change = move || {
+            shared.before_change(tid, Target::Trees);
+            change(&guest, user);
+        };
+        if job.would_delay_siblings() { job.shared().waiters.take(change) } else { change() }
+    }
+
+    /// Whether the request is by PID 1 of its job.
+    fn is_by_init(&self, request: &Request) -> bool {
+        self.0.job(self.0.user(request).job).thread(request.pid()) == Some(1)
     }
 
     /// Makes a call whose success has no result.
@@ -65,27 +83,14 @@ impl TreeSystem {
         self.0.call(self.0.user(request), call, |_, _, result| answer(reply, result));
     }
 
-    /// Whether the user may do this (R_OK, W_OK, X_OK) with a file.
-    fn check(&self, request: &Request, node: u64, mask: u32, delivery: Delivery, then: impl FnOnce(Result<Value, Errno>) + Send + 'static) {
-        let (user, shown) = (self.0.user(request), lock(&self.0.names).shown(node));
-        // An access list does not concern the owner. Of others home knows more.
-        let is_owners = |shown: Shown| shown.attributes.uid == user.uid && shown.attributes.mode >> 6 & mask == mask;
-        if node == ROOT || mask == 0 || shown.is_some_and(is_owners) {
-            return then(Ok(Value::Nothing));
-        }
-        match self.0.place(node, None) {
-            Ok(file) => self.0.call_with(delivery, user, Call::Access { file, mask }, |_, _, result| then(result)),
-            Err(error) => then(Err(error)),
-        }
-    }
-
     /// Makes something with a new name.
     fn make(&self, request: &Request, parent: INodeNo, name: &OsStr, new: New, umask: u32, reply: ReplyEntry) {
-        self.before_change(request);
-        let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
-        let name = entry.name.clone();
-        self.0.change(self.0.user(request), vec![parent.0], Call::Make { entry, new, umask }, move |guest, moment, result| {
-            made(guest, (parent.0, &name), moment, result, reply);
+        let name = name.as_bytes().to_vec();
+        self.in_order(request, move |guest, user| {
+            let entry = some!(guest.entry(parent.0, &name), reply);
+            guest.change(user, vec![parent.0], Call::Make { entry, new, umask }, move |guest, moment, result| {
+                made(guest, (parent.0, &name), moment, result, reply);
+            });
         });
     }
 }
@@ -114,7 +119,7 @@ impl Filesystem for TreeSystem {
             let Some(folder) = number.and_then(|number| self.0.folders.get(number)).cloned() else { return reply.error(Errno::ENOENT) };
             let folder = folder.into_bytes();
             return self.0.call(user, Call::Root(folder.clone()), move |guest, moment, result| {
-                entry_is(guest, tid, (ROOT, &folder), moment, result, reply);
+                entry_is(guest, (user, tid), (ROOT, &folder), moment, result, reply);
             });
         }
         let known = find(&self.0, user, parent.0, &name);
@@ -122,12 +127,12 @@ impl Filesystem for TreeSystem {
             Known::AskFolder => {
                 let then = move |guest: &Arc<Guest>, _| match find(guest, user, parent.0, &name) {
                     Known::AskFolder | Known::AskName => look(guest, (user, tid), parent.0, name, reply),
-                    known => found(guest, tid, (parent.0, &name), known, reply),
+                    known => found(guest, (user, tid), (parent.0, &name), known, reply),
                 };
                 listing::learn_then(&self.0, user, parent.0, Box::new(then));
             }
             Known::AskName => look(&self.0, (user, tid), parent.0, name, reply),
-            known => found(&self.0, tid, (parent.0, &name), known, reply),
+            known => found(&self.0, (user, tid), (parent.0, &name), known, reply),
         }
     }
 
@@ -163,23 +168,24 @@ impl Filesystem for TreeSystem {
     }
 
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.before_change(request);
-        let file = some!(self.0.place(node.0, None), reply);
-        let entry = some!(self.0.entry(parent.0, name.as_bytes()), reply);
-        let name = entry.name.clone();
-        self.0.change(self.0.user(request), vec![node.0, parent.0], Call::Link { file, entry }, move |guest, moment, result| {
-            made(guest, (parent.0, &name), moment, result, reply);
+        let name = name.as_bytes().to_vec();
+        self.in_order(request, move |guest, user| {
+            let file = some!(guest.place(node.0, None), reply);
+            let entry = some!(guest.entry(parent.0, &name), reply);
+            guest.change(user, vec![node.0, parent.0], Call::Link { file, entry }, move |guest, moment, result| {
+                made(guest, (parent.0, &name), moment, result, reply);
+            });
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.before_change(request);
-        remove(&self.0, request, parent, name, false, reply);
+        let name = name.to_owned();
+        self.in_order(request, move |guest, user| remove(guest, user, parent, &name, false, reply));
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.before_change(request);
-        remove(&self.0, request, parent, name, true, reply);
+        let name = name.to_owned();
+        self.in_order(request, move |guest, user| remove(guest, user, parent, &name, true, reply));
     }
 
     fn rename(
@@ -193,24 +199,25 @@ impl Filesystem for TreeSystem {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.before_change(request);
-        let from = some!(self.0.entry(parent.0, name.as_bytes()), reply);
-        let to = some!(self.0.entry(new_parent.0, new_name.as_bytes()), reply);
-        let (old, new) = (from.name.clone(), to.name.clone());
-        let exchanges = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let mut names = lock(&self.0.names);
-        // Before the call: a report of the new name can overtake its answer.
-        names.leases.rename([(parent.0, &old), (new_parent.0, &new)]);
-        let replaced = names.named(new_parent.0, &new);
-        let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), replaced];
-        drop(names);
-        let (nodes, user) = (nodes.into_iter().flatten().collect(), self.0.user(request));
-        self.0.before_unlink(replaced, move |guest| {
-            guest.change(user, nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
-                if result.is_ok() {
-                    lock(&guest.names).rename((parent.0, &old), (new_parent.0, &new), moment, exchanges);
-                }
-                answer(reply, result);
+        let (old, new) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
+        self.in_order(request, move |guest, user| {
+            let from = some!(guest.entry(parent.0, &old), reply);
+            let to = some!(guest.entry(new_parent.0, &new), reply);
+            let exchanges = flags.contains(RenameFlags::RENAME_EXCHANGE);
+            let mut names = lock(&guest.names);
+            // Before the call: a report of the new name can overtake its answer.
+            names.leases.rename([(parent.0, &old), (new_parent.0, &new)]);
+            let replaced = names.named(new_parent.0, &new);
+            let nodes = [Some(parent.0), names.named(parent.0, &old), Some(new_parent.0), replaced];
+            drop(names);
+            let nodes = nodes.into_iter().flatten().collect();
+            guest.before_unlink(replaced, move |guest| {
+                guest.change(user, nodes, Call::Rename { from, to, flags: flags.bits() }, move |guest, moment, result| {
+                    if result.is_ok() {
+                        lock(&guest.names).rename((parent.0, &old), (new_parent.0, &new), moment, exchanges);
+                    }
+                    answer(reply, result);
+                });
             });
         });
     }
@@ -266,37 +273,13 @@ impl Filesystem for TreeSystem {
         if changes == Changes::default() && crate::holder::call::Call::of(request.pid()).is_some_and(|call| call.is_chown()) {
             changes.uid = Some(Changes::SAME_OWNER);
         }
-        self.before_change(request);
-        let (guest, user) = (self.0.clone(), self.0.user(request));
-        let set = move |allowed: Result<Value, Errno>| {
-            some!(allowed, reply);
-            if let Some(attributes) = guest.set_behind(node.0, user, &changes) {
-                return reply.attr(&Duration::ZERO, &attr(node.0, &attributes));
-            }
-            let file = some!(guest.place(node.0, handle.map(|handle| handle.0)), reply);
-            let is_about_rights = mode.is_some() || uid.is_some() || gid.is_some();
-            guest.change(user, vec![node.0], Call::Set { file, changes }, move |guest, moment, result| {
-                if matches!(&result, Ok(Value::Attributes(now)) if is_about_rights && now.mode & (libc::S_IFMT | libc::S_IXUSR) == libc::S_IFDIR) {
-                    return guest.close_folder(node.0, move |guest| attributes_are(guest, node.0, moment, result, reply));
-                }
-                attributes_are(guest, node.0, moment, result, reply);
-                if is_about_rights {
-                    guest.reopen_folder(node.0);
-                }
-            });
-        };
-        // A later write-back would change the time again. During a truncation the kernel writes nothing back.
-        if modified.is_some() && size.is_none() {
-            return self.0.write_back_then(node.0, || set(Ok(Value::Nothing)));
-        }
-        // truncate(2) needs write permission, also if home uses a descriptor that the guest has opened for writing before.
-        let is_by_path = size.is_some() && handle.is_none();
-        // The kernel writes nothing back meanwhile, so it may be unable to drop the file.
-        self.check(request, node.0, if is_by_path { libc::W_OK.cast_unsigned() } else { 0 }, Delivery::AtOnce, set);
+        self.in_order(request, move |guest, user| metadata::change(guest, user, (node.0, handle.map(|handle| handle.0)), changes, reply));
     }
 
     fn access(&self, request: &Request, node: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        self.check(request, node.0, mask.bits().cast_unsigned(), Delivery::InOrder { read: None }, |result| answer(reply, result));
+        metadata::check(&self.0, self.0.user(request), node.0, mask.bits().cast_unsigned(), Delivery::InOrder { read: None }, |result| {
+            answer(reply, result)
+        });
     }
 
     fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -308,21 +291,21 @@ impl Filesystem for TreeSystem {
     }
 
     fn setxattr(&self, request: &Request, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
-        if name == mount_points::ATTRIBUTE && request.pid() == 1 {
+        if name == mount_points::ATTRIBUTE && self.is_by_init(request) {
             return answer(reply, self.0.mount_points.declare(node.0, value).map(|()| Value::Nothing));
         }
-        if name == NEXT_TMPFILE && request.pid() == 1 {
+        if name == NEXT_TMPFILE && self.is_by_init(request) {
             let reference = some!(Reference::from_bytes(value).ok().filter(|_| self.0.home_can(REOPENS)).ok_or(Errno::EINVAL), reply);
-            *lock(&self.0.next_tmpfile) = Some(reference);
+            *lock(&self.0.job(self.0.user(request).job).next_tmpfile) = Some(reference);
             return reply.ok();
         }
-        self.before_change(request);
-        attributes::set(&self.0, self.0.user(request), node.0, name, Some((value, flags)), reply);
+        let (name, value) = (name.to_owned(), value.to_vec());
+        self.in_order(request, move |guest, user| attributes::set(guest, user, node.0, &name, Some((&value, flags)), reply));
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.before_change(request);
-        attributes::set(&self.0, self.0.user(request), node.0, name, None, reply);
+        let name = name.to_owned();
+        self.in_order(request, move |guest, user| attributes::set(guest, user, node.0, &name, None, reply));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
@@ -336,10 +319,9 @@ impl Filesystem for TreeSystem {
     // --- open files ------------------------------------------------------------------------------------------------------
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        if flags.0 & libc::O_TRUNC != 0 {
-            self.before_change(request);
-        }
-        opens::open(&self.0, (self.0.user(request), request.pid()), node.0, flags.0, reply);
+        let (user, tid) = (self.0.opener(request, node.0), request.pid());
+        let open = move |guest: &Arc<Guest>, user| opens::open(guest, (user, tid), node.0, flags.0, reply);
+        if flags.0 & libc::O_TRUNC != 0 { self.in_order_by((user, tid), open) } else { open(&self.0, user) }
     }
 
     fn create(
@@ -354,14 +336,15 @@ impl Filesystem for TreeSystem {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.before_change(request);
-        let (entry, handle) = (some!(self.0.entry(parent.0, name.as_bytes()), reply), self.0.new_handle());
-        let name = entry.name.clone();
-        // It may be there already.
-        let nodes = lock(&self.0.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
-        let (call, user) = (Call::Create { entry, flags, mode, umask, handle }, self.0.user(request));
-        self.0.change(user, nodes, call, move |guest, moment, result| {
-            created(guest, (parent.0, &name), (handle, user, flags), moment, result, reply)
+        let name = name.as_bytes().to_vec();
+        self.in_order(request, move |guest, user| {
+            let (entry, handle) = (some!(guest.entry(parent.0, &name), reply), guest.new_handle());
+            // It may be there already.
+            let nodes = lock(&guest.names).named(parent.0, &name).into_iter().chain([parent.0]).collect();
+            let call = Call::Create { entry, flags, mode, umask, handle };
+            guest.change(user, nodes, call, move |guest, moment, result| {
+                created(guest, (parent.0, &name), (handle, user, flags), moment, result, reply)
+            });
         });
     }
 
@@ -376,8 +359,8 @@ impl Filesystem for TreeSystem {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let reference = lock(&self.0.next_tmpfile).take_if(|_| request.pid() == 1);
         let (folder, handle, user) = (some!(self.0.place(parent.0, None), reply), self.0.new_handle(), self.0.user(request));
+        let reference = lock(&self.0.job(user.job).next_tmpfile).take_if(|_| self.is_by_init(request));
         let (call, flags) = match reference {
             Some(reference) => (Call::Reopen { folder, reference, handle }, libc::O_RDONLY),
             None => (Call::Unnamed { folder, flags, mode, umask, handle }, flags),
@@ -405,7 +388,7 @@ impl Filesystem for TreeSystem {
         if let Some(bytes) = self.0.take_contents((node.0, handle.0), offset, size) {
             return reply.data(&bytes);
         }
-        let (guest, user) = (self.0.clone(), self.0.user(request));
+        let (guest, user) = (self.0.clone(), self.0.user_with(request, handle.0));
         self.0.when_open(handle.0, move || {
             guest.call(user, Call::Read { handle: handle.0, offset, bytes: size }, |_, _, result| data(reply, result));
         });
@@ -423,34 +406,39 @@ impl Filesystem for TreeSystem {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let piece = Piece { tid: request.pid(), handle: handle.0, offset, bytes };
+        let (user, tid) = (self.0.user_with(request, handle.0), request.pid());
+        let (job, piece) = (self.0.job(user.job), Piece { tid, handle: handle.0, offset, bytes });
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
-            writes::write_through(&self.0, self.0.user(request), node.0, piece, (Some(offset), bytes.to_vec()), true, reply);
+            writes::write_through(&self.0, user, node.0, piece, (Some(offset), bytes.to_vec()), true, reply);
+        } else if job.would_delay_siblings() {
+            let bytes = bytes.to_vec();
+            self.in_order_by((user, tid), move |guest, user| {
+                writes::write(guest, user, node.0, Piece { tid, handle: handle.0, offset, bytes: &bytes }, flags.0, reply);
+            });
         } else {
-            self.before_change(request);
-            writes::write(&self.0, request, node.0, piece, flags.0, reply);
+            job.shared().before_change(tid, Target::Trees);
+            writes::write(&self.0, user, node.0, piece, flags.0, reply);
         }
     }
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, _owner: LockOwner, reply: ReplyEmpty) {
-        let (guest, user, tid) = (self.0.clone(), self.0.user(request), request.pid());
+        let (guest, user, tid) = (self.0.clone(), self.0.user_with(request, handle.0), request.pid());
+        let (job, has_lock) = (self.0.job(user.job), self.0.has_lock(user.job, node.0));
         // Its locks may end with this, and may guard any file.
-        let shared = self.0.shared();
-        if self.0.has_lock(node.0) {
-            shared.outputs.finish_all();
+        if has_lock {
+            job.finish_outputs();
         }
-        let may_unlock = || {
-            self.0.has_lock(node.0) || shared.delegations.is_held(Key::InTree(node.0)) || shared.may_have_locked(node.0, || process_of(tid))
-        };
-        if shared.is_running() && may_unlock() {
+        // The file may have been locked when the process left. A node has its inode's number, unless two file systems use that.
+        let (shared, has_served_locks) = (job.shared(), job.may_have_locked(node.0, tid));
+        if shared.is_running() && (has_lock || has_served_locks || shared.delegations.is_held(Key::InTree(node.0))) {
             self.0.keeps_open(handle.0);
             shared.home.await_output(Some(tid));
         }
         let last = lock(&self.0.behind).last_of(|other| other == node.0);
         self.0.store_then(last, move || {
             let error = lock(&guest.behind).error_at_close(handle.0);
-            guest.may_close(node.0, handle.0);
-            guest.unlock_then(user, (node.0, handle.0), tid, move || match error {
+            guest.may_close(user.job, node.0, handle.0);
+            guest.unlock_then((user, tid), (node.0, handle.0), has_served_locks, move || match error {
                 Some(error) => reply.error(Errno::from_i32(error)),
                 None => reply.ok(),
             });
@@ -467,17 +455,18 @@ impl Filesystem for TreeSystem {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        opens::release(&self.0, self.0.user(request), node.0, handle.0);
+        opens::release(&self.0, self.0.user_with(request, handle.0), node.0, handle.0);
         reply.ok();
     }
 
     fn fsync(&self, request: &Request, node: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
         // By the shim, which is not among the guest's processes, before a hop: it only wants what is in mappings to be written, and that is done.
-        if request.pid() == 0 {
+        let user = self.0.user_with(request, handle.0);
+        if self.0.job(user.job).thread(request.pid()).is_none() {
             return reply.ok();
         }
         let file = some!(self.0.place(node.0, Some(handle.0)), reply);
-        self.0.call(self.0.user(request), Call::Sync { file, data_only }, move |guest, _, result| {
+        self.0.call(user, Call::Sync { file, data_only }, move |guest, _, result| {
             let error = lock(&guest.behind).take_error(handle.0);
             answer(reply, error.map_or(result, |error| Err(Errno::from_i32(error))));
         });
@@ -489,7 +478,7 @@ impl Filesystem for TreeSystem {
             offset: some!(u64::try_from(offset).map_err(|_| Errno::ENXIO), reply),
             hole: whence == libc::SEEK_HOLE,
         };
-        let (guest, user) = (self.0.clone(), self.0.user(request));
+        let (guest, user) = (self.0.clone(), self.0.user_with(request, handle.0));
         let find = move || {
             guest.call(user, call, |_, _, result| match result {
                 Ok(Value::Offset(offset)) => reply.offset(offset.cast_signed()),
@@ -501,10 +490,11 @@ impl Filesystem for TreeSystem {
     }
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
-        self.before_change(request);
-        self.0.spend(length);
-        let call = Call::Allocate { handle: handle.0, mode: mode.cast_unsigned(), offset, bytes: length };
-        self.0.change(self.0.user(request), vec![node.0], call, |_, _, result| answer(reply, result));
+        self.in_order_by((self.0.user_with(request, handle.0), request.pid()), move |guest, user| {
+            guest.spend(length);
+            let call = Call::Allocate { handle: handle.0, mode: mode.cast_unsigned(), offset, bytes: length };
+            guest.change(user, vec![node.0], call, |_, _, result| answer(reply, result));
+        });
     }
 
     fn copy_file_range(
@@ -520,10 +510,11 @@ impl Filesystem for TreeSystem {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        self.before_change(request);
-        let (guest, user) = (self.0.clone(), self.0.user(request));
-        let copy = RangeCopy { user, node: to.0, from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length };
-        self.0.when_open(from_handle.0, move || copy.resume(&guest, 0, reply));
+        self.in_order_by((self.0.user_with(request, to_handle.0), request.pid()), move |guest, user| {
+            let copy = RangeCopy { user, node: to.0, from: (from_handle.0, from_offset), to: (to_handle.0, to_offset), bytes: length };
+            let own = guest.clone();
+            guest.when_open(from_handle.0, move || copy.resume(&own, 0, reply));
+        });
     }
 
     fn getlk(
@@ -538,13 +529,15 @@ impl Filesystem for TreeSystem {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        let Some(lock) = lock_of(request, process_of(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
+        let user = self.0.user_with(request, handle.0);
+        let job = self.0.job(user.job);
+        let Some(lock) = lock_of(request, job.process(request.pid()), (start, end), kind) else { return reply.error(Errno::ENOLCK) };
         self.0.revoke_deferral(node.0);
-        let shared = self.0.shared();
-        let tell = move |result| shared.reveal(move || tell_holder(reply, (start, end), result));
-        match self.0.served_for(node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
-            Some(file) => self.0.shared().test_lock_then(file, lock, tell),
-            None => self.0.test_lock_then(self.0.user(request), (node.0, handle.0), lock, tell),
+        let (shared, asker) = (job.shared(), job.clone());
+        let tell = move |result| asker.name_holder(result, move |result| shared.reveal(move || tell_holder(reply, (start, end), result)));
+        match self.0.served_for(&job, node.0, &Lock { kind: libc::F_UNLCK as i16, ..lock }) {
+            Some(file) => job.ask_then(ToJob::TestLock(file, lock), Box::new(tell)),
+            None => self.0.test_lock_then(user, (node.0, handle.0), lock, tell),
         }
     }
 
@@ -561,26 +554,26 @@ impl Filesystem for TreeSystem {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let process = process_of(request.pid());
+        let (user, tid) = (self.0.user_with(request, handle.0), request.pid());
+        let job = self.0.job(user.job);
+        let process = job.process(tid);
         let Some(lock) = lock_of(request, process, (start, end), kind) else { return reply.error(Errno::ENOLCK) };
-        let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then(|| Patience { tid: request.pid(), events: None });
+        let patience = (sleep || self.0.is_fetched_for(node.0, kind)).then_some(Patience { tid, events: None });
         self.0.revoke_deferral(node.0);
-        self.0.shared().outputs.finish_all();
+        job.finish_outputs();
         self.0.keeps_open(handle.0);
-        let shared = self.0.shared();
-        shared.before_lock(Key::InTree(node.0), request.pid());
+        let shared = job.shared();
+        shared.before_lock(Key::InTree(node.0), tid);
         let tell = move |result: Result<(), Errno>| shared.reveal(move || answer(reply, result.map(|()| Value::Nothing)));
-        if let Some(file) = self.0.served_for(node.0, &lock) {
-            let shared = &self.0.shared();
-            shared.flush_writes();
-            shared.locks(file, process);
+        if let Some(file) = self.0.served_for(&job, node.0, &lock) {
             if kind != libc::F_UNLCK {
-                return shared.lock_then(file, process, lock, patience, |result| tell(result.map(drop).map_err(Errno::from_i32)));
+                let request = ToJob::Lock { file, process, lock, waiter: patience.and_then(|_| job.thread(tid)) };
+                return job.ask_then(request, Box::new(|result| tell(result.map(drop).map_err(Errno::from_i32))));
             }
             // Locks that the served description does not permit are in the tree.
-            wait_for(|done| shared.lock_then(file, process, lock, None, move |_| done()));
+            let _ = job.ask(ToJob::Lock { file, process, lock, waiter: None });
         }
-        self.0.lock_then((self.0.user(request), process), (node.0, handle.0), lock, patience, tell);
+        self.0.lock_then((user, tid), (node.0, handle.0), lock, patience, tell);
     }
 
     fn ioctl(
@@ -601,12 +594,19 @@ impl Filesystem for TreeSystem {
 
     fn opendir(&self, request: &Request, node: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let guest = self.0.clone();
-        self.check(request, node.0, rustix::fs::Access::READ_OK.bits(), Delivery::InOrder { read: None }, move |result| {
-            some!(result, reply);
-            let handle = guest.new_handle();
-            lock(&guest.listings).insert(handle, listing::Reading::new(node.0));
-            reply.opened(FileHandle(handle), FopenFlags::empty());
-        });
+        metadata::check(
+            &self.0,
+            self.0.user(request),
+            node.0,
+            rustix::fs::Access::READ_OK.bits(),
+            Delivery::InOrder { read: None },
+            move |result| {
+                some!(result, reply);
+                let handle = guest.new_handle();
+                lock(&guest.listings).insert(handle, listing::Reading::new(node.0));
+                reply.opened(FileHandle(handle), FopenFlags::empty());
+            },
+        );
     }
 
     fn readdir(&self, request: &Request, _node: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {

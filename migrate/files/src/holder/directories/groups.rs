@@ -4,23 +4,25 @@
 use fuser::Request;
 use mosix_sys::procfs;
 
-use super::guest::{Guest, user_of};
+use super::guest::Guest;
+use super::job::Caller;
 use crate::protocol::{NO_FILE, What};
 use crate::trees::groups::MAX_GROUPS;
-use crate::trees::protocol::{Call, REOPENS, User};
+use crate::trees::protocol::{Call, REOPENS};
 
 impl Guest {
-    /// The user who makes a request. Home knows the caller's groups when this returns.
-    pub(super) fn user(&self, request: &Request) -> User {
-        let user = user_of(request);
-        if !self.trusts(user)
+    /// Returns `caller` when home knows its groups.
+    pub(super) fn announce_groups(&self, request: &Request, caller: Caller) -> Caller {
+        let user = caller.user;
+        if !self.trusts(caller)
             && self.home_can(REOPENS)
-            && let Some(groups) = groups_of(request.pid()).filter(|groups| *groups != self.groups.of(user))
-            && self.shared().home.ask(NO_FILE, &What::Tree(user, Box::new(Call::Groups(groups.clone())))).is_ok()
+            && let job = self.job(caller.job)
+            && let Some(groups) = groups_of(request.pid()).filter(|groups| *groups != job.groups.of(user))
+            && job.shared().home.ask(NO_FILE, &What::Tree(user, Box::new(Call::Groups(groups.clone())))).is_ok()
         {
-            self.groups.set(user, groups);
+            job.groups.set(user, groups);
         }
-        user
+        caller
     }
 }
 

@@ -5,40 +5,41 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use fuser::{Errno, Request};
-use nix::sys::eventfd::EventFd;
 
 use super::behind::Behind;
 use super::deferred_closes::Contents;
+use super::job::{Caller, Job};
 use super::listing::{Learnt, Reading};
 use super::mount_points::MountPoints;
 use super::names::{Moment, Names, Task};
-use super::programs::OnPrivilegedProgram;
-use super::special::OnSpecialFile;
+use crate::environment::JobId;
 use crate::holder::long_writes::LongWrites;
 use crate::holder::order::barrier::Lane;
+use crate::holder::order::counter::{self, Counted, Counter};
 use crate::holder::order::invalidator::Invalidator;
+use crate::holder::requests::ToJob;
 use crate::holder::room::Account;
-use crate::holder::shared::{FolderTrees, Shared};
+use crate::holder::shared::Shared;
 use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::node_cache::Store;
 use crate::protocol::{Done, Owner};
-use crate::trees::groups::Groups;
-use crate::trees::protocol::{Call, Entry, News, Outcome, PUSHES, Place, Reference, User, Value};
+use crate::trees::protocol::{Call, Entry, News, Outcome, PUSHES, Place, User, Value};
 
 type Then = Box<dyn FnOnce() + Send>;
 
-/// See [`Hooks::before_write`](crate::Hooks::before_write).
-pub(crate) type BeforeWrite = Arc<dyn Fn(i32, &[u8]) + Send + Sync>;
-
 /// What all requests share.
 pub(crate) struct Guest {
-    /// The served descriptions of the present job.
-    shared: Mutex<Arc<Shared>>,
+    /// The job of a server that has one at a time, or the environment itself.
+    pub(super) own: Arc<Job>,
+    /// The jobs of an environment.
+    pub(super) jobs: Mutex<BTreeMap<JobId, Arc<Job>>>,
+    /// The PID namespaces of those that have just left it.
+    pub(super) departing: Mutex<BTreeMap<u64, JobId>>,
     /// Absolute paths of the trees.
     pub(super) folders: Vec<String>,
     pub(super) mount_points: MountPoints,
@@ -46,8 +47,6 @@ pub(crate) struct Guest {
     pub(super) direct_devices: Mutex<BTreeMap<u64, u64>>,
     /// Processes that are root's may become others, who know less: the kernel must ask each time.
     is_root: bool,
-    /// What home has been told.
-    pub(super) groups: Groups,
     pub(super) names: Mutex<Names>,
     pub(super) files: Mutex<HashMap<u64, OpenFile>>,
     pub(super) listings: Mutex<HashMap<u64, Reading>>,
@@ -65,17 +64,14 @@ pub(crate) struct Guest {
     pub(super) behind: Mutex<Behind>,
     pub(super) long_writes: LongWrites,
     /// Readable while there is any.
-    pub(crate) is_behind: EventFd,
+    pub(super) is_behind: Counter,
+    /// The jobs that have some, in that counter and in their own. Changed under the lock of `behind`.
+    pub(super) counted: Mutex<BTreeMap<JobId, Vec<Counted>>>,
     /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
     pub(super) abilities: AtomicU64,
     /// The kernel allows `MAP_SHARED` on a file that it does not cache.
     pub(super) maps_uncached: AtomicBool,
-    /// See [`NEXT_TMPFILE`](crate::trees::nameless::NEXT_TMPFILE).
-    pub(super) next_tmpfile: Mutex<Option<Reference>>,
-    pub(crate) on_special_file: OnceLock<OnSpecialFile>,
-    pub(crate) on_privileged_program: OnceLock<OnPrivilegedProgram>,
-    pub(crate) before_write: OnceLock<BeforeWrite>,
-    pub(crate) node_cache: OnceLock<Arc<Store>>,
+    pub(super) node_cache: Option<Arc<Store>>,
 }
 
 /// Small files whose contents wait to be read.
@@ -85,15 +81,16 @@ const MAX_CONTENTS: usize = 256;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OpenFile {
     pub(super) node: u64,
+    pub(super) job: JobId,
     /// The kernel caches it.
     pub(super) is_cached: bool,
     pub(super) is_written: bool,
     /// Set if its writes can be queued.
-    pub(super) writer: Option<(User, Account)>,
+    pub(super) writer: Option<(Caller, Account)>,
 }
 
-/// Node, handle and owner. The locks of a process belong to no handle: 0.
-pub(super) type LockHolder = (u64, u64, Owner);
+/// Job, node, handle and owner. The locks of a process belong to no handle: 0.
+pub(super) type LockHolder = (JobId, u64, u64, Owner);
 
 /// When the answer to a call is delivered.
 #[derive(Debug, Clone, Copy)]
@@ -106,19 +103,20 @@ pub(super) enum Delivery {
 }
 
 impl Guest {
-    pub(crate) fn new(shared: Arc<Shared>, folders: Vec<String>, is_root: bool, is_behind: EventFd) -> Self {
-        let invalidator = shared.invalidator.clone();
+    pub(crate) fn new(own: Job, folders: Vec<String>, is_root: bool, node_cache: Option<Arc<Store>>) -> std::io::Result<Self> {
+        let invalidator = own.shared().invalidator.clone();
         let (files, listings, contents, next, opening, locks) = Default::default();
         let (behind, abilities, learning) = Default::default();
         let mut names = Names::default();
-        names.set_also_served(written_inodes(&shared));
-        Self {
-            shared: Mutex::new(shared),
+        names.set_also_served(own.written_inodes());
+        Ok(Self {
+            own: Arc::new(own),
+            jobs: Mutex::default(),
+            departing: Mutex::default(),
             folders,
             mount_points: MountPoints::default(),
             direct_devices: Mutex::default(),
             is_root,
-            groups: Groups::default(),
             names: Mutex::new(names),
             files,
             listings,
@@ -129,28 +127,17 @@ impl Guest {
             invalidator,
             behind,
             long_writes: LongWrites::default(),
-            is_behind,
+            is_behind: counter::new()?,
+            counted: Mutex::default(),
             abilities,
             maps_uncached: AtomicBool::default(),
             learning,
-            next_tmpfile: Mutex::default(),
-            on_special_file: OnceLock::new(),
-            on_privileged_program: OnceLock::new(),
-            before_write: OnceLock::new(),
-            node_cache: OnceLock::new(),
-        }
+            node_cache,
+        })
     }
 
-    pub(super) fn shared(&self) -> Arc<Shared> {
-        lock(&self.shared).clone()
-    }
-
-    /// Serves the next job of the environment. Calls `then` when that sees all changes which were made before its start.
-    pub(crate) fn begin_job(self: &Arc<Self>, shared: Arc<Shared>, then: impl FnOnce() + Send + 'static) {
-        let inodes = written_inodes(&shared);
-        *lock(&self.shared) = shared;
-        self.invalidate(|names| names.set_also_served(inodes), Box::new(|| ()));
-        self.refresh_then(then);
+    pub(crate) fn shared(&self) -> Arc<Shared> {
+        self.own.shared()
     }
 
     /// The kernel forgets these attributes or contents, if any; then the other is done.
@@ -168,7 +155,7 @@ impl Guest {
     }
 
     /// Calls `then` when the kernel has dropped what `change` makes stale, and all that was stale before.
-    fn invalidate(&self, change: impl FnOnce(&mut Names) -> BTreeSet<Task>, then: Then) {
+    pub(super) fn invalidate(&self, change: impl FnOnce(&mut Names) -> BTreeSet<Task>, then: Then) {
         let mut names = lock(&self.names);
         let (mut tasks, mut leases_end, now) = (change(&mut names), None, Instant::now());
         tasks.retain(|task| match task {
@@ -182,7 +169,7 @@ impl Guest {
                 self.share([*node]);
                 true
             }
-            Task::Description(..) => true,
+            Task::Description(..) | Task::Trees => true,
         });
         // Under the lock: an answer that finds the change applied must find its tasks, too.
         self.invalidator.add(tasks, leases_end);
@@ -200,7 +187,7 @@ impl Guest {
     /// Makes a call for a user, when home has all that it depends on; `then` gets what came of it, and how old that can be. It must not wait.
     pub(super) fn call(
         self: &Arc<Self>,
-        user: User,
+        user: Caller,
         call: Call,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
@@ -212,7 +199,7 @@ impl Guest {
     pub(super) fn call_with(
         self: &Arc<Self>,
         delivery: Delivery,
-        user: User,
+        user: Caller,
         call: Call,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
     ) {
@@ -227,7 +214,7 @@ impl Guest {
         let asked = lock(&self.names).now();
         let last = self.last_before(&call);
         // A new name publishes a file: others may run or lock it at once.
-        let (publishes, follows_outputs) = (matches!(call, Call::Rename { .. } | Call::Link { .. }), self.follows_outputs(&call));
+        let (publishes, follows_outputs) = (matches!(call, Call::Rename { .. } | Call::Link { .. }), self.follows_outputs(user.job, &call));
         if last == 0 && !publishes && !follows_outputs {
             return self.ask(user, call, asked, then);
         }
@@ -235,18 +222,18 @@ impl Guest {
         let make = move || {
             guest.clone().store_then(last, move || {
                 if publishes {
-                    guest.clone().when_closed(move || guest.ask(user, call, asked, then))
+                    guest.clone().when_closed(user.job, move || guest.ask(user, call, asked, then))
                 } else {
                     guest.ask(user, call, asked, then)
                 }
             });
         };
-        if follows_outputs { self.shared().outputs.when_finished(make) } else { make() }
+        if follows_outputs { self.job(user.job).ask_then(ToJob::FinishOutputs, Box::new(|_| make())) } else { make() }
     }
 
     fn ask(
         self: &Arc<Self>,
-        user: User,
+        user: Caller,
         call: Call,
         asked: u64,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
@@ -270,7 +257,7 @@ impl Guest {
     /// The same for a call that changes these nodes, or names in them.
     pub(super) fn change(
         self: &Arc<Self>,
-        user: User,
+        user: Caller,
         nodes: Vec<u64>,
         call: Call,
         then: impl FnOnce(&Arc<Self>, Moment, Result<Value, Errno>) + Send + 'static,
@@ -283,8 +270,13 @@ impl Guest {
         let touch = if changes_names { Names::touch_names } else { Names::touch };
         touch(&mut lock(&self.names), &nodes);
         self.close_due();
+        let is_in_order = call.may_reveal_change();
         self.call(user, call, move |guest, moment, result| {
-            let moment = lock(&guest.names).end_change(&nodes, changes_names, moment);
+            let mut moment = lock(&guest.names).end_change(&nodes, changes_names, moment);
+            if !is_in_order && guest.has_siblings() {
+                // It is then too old to be kept: see `jobs`.
+                moment.asked = 0;
+            }
             then(guest, moment, result);
         });
     }
@@ -320,7 +312,7 @@ impl Guest {
     }
 
     /// What is known may be told to this user.
-    pub(super) fn trusts(&self, user: User) -> bool {
+    pub(super) fn trusts(&self, user: Caller) -> bool {
         !self.is_root || user.uid == 0
     }
 
@@ -383,10 +375,22 @@ impl Guest {
         self.forget_then([Task::Contents(node)].into(), then);
     }
 
+    /// Home has not done a write that the kernel's cache has.
+    pub(super) fn discard(&self, node: u64) {
+        self.invalidate(|names| names.discard(node), Box::new(|| ()));
+    }
+
     // --- open files ------------------------------------------------------------------------------------------------------
 
-    pub(super) fn add(&self, handle: u64, file: OpenFile) {
-        lock(&self.files).insert(handle, file);
+    /// Returns whether the kernel may cache the file for this handle, and if so, whether what it has is still right.
+    pub(super) fn add(&self, handle: u64, mut file: OpenFile) -> Option<bool> {
+        let (mut names, mut files) = (lock(&self.names), lock(&self.files));
+        let conflicts = |other: &OpenFile| other.job != file.job && (other.is_written || file.is_written);
+        let is_contended = names.handles(file.node).iter().filter_map(|handle| files.get(handle)).any(conflicts);
+        file.is_cached &= !is_contended && !names.is_also_served(file.node);
+        files.insert(handle, file);
+        let is_clean = names.open(file.node, handle, file.is_cached);
+        file.is_cached.then_some(is_clean)
     }
 
     /// Home is about to open a file that the guest has already.
@@ -429,32 +433,13 @@ impl Guest {
 
     pub(super) fn remove(&self, handle: u64) -> Option<OpenFile> {
         lock(&self.contents).remove(&handle);
-        lock(&self.locks).retain(|(_, other, _), _| *other != handle);
+        lock(&self.locks).retain(|(_, _, other, _), _| *other != handle);
         lock(&self.files).remove(&handle)
     }
 }
 
-fn written_inodes(shared: &Shared) -> BTreeSet<u64> {
-    shared.files().iter().filter(|file| !file.stream && file.access != libc::O_RDONLY).map(|file| file.inode).collect()
-}
-
-impl FolderTrees for Guest {
-    fn refresh(self: Arc<Self>, then: Then) {
-        self.refresh_then(then);
-    }
-
-    fn accept(self: Arc<Self>, news: News) {
-        self.apply(news, Box::new(|| ()));
-    }
-
-    fn flush(self: Arc<Self>, then: Then) {
-        let last = lock(&self.behind).last();
-        self.store_then(last, then);
-    }
-}
-
 /// For calls that need no rights.
-pub(super) const NOBODY: User = User { uid: 0, gid: 0 };
+pub(super) const NOBODY: Caller = Caller::nobody(JobId::NONE);
 
 pub(crate) fn user_of(request: &Request) -> User {
     User { uid: request.uid().unwrap_or(0), gid: request.gid().unwrap_or(0) }

@@ -12,8 +12,10 @@ use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
 use super::attributes::LOCKED;
-use super::guest::{Guest, NOBODY};
+use super::guest::Guest;
+use super::job::Caller;
 use super::mappings::{is_open_elsewhere, refusal};
+use crate::environment::JobId;
 use crate::holder::mapped_locks::{ONLY_MAPPED, mapped_files};
 use crate::lock;
 use crate::lock_ranges::Ranges;
@@ -79,11 +81,12 @@ impl Guest {
     /// The error is for [`MoveError::decode`].
     pub(crate) fn hand_over_then(
         self: &Arc<Self>,
+        job: JobId,
         descriptors: &[Descriptor],
         is_mapped: bool,
         then: impl FnOnce(Result<(), String>) + Send + 'static,
     ) {
-        if is_mapped && self.has_lock_without(descriptors) {
+        if is_mapped && self.has_lock_without(job, descriptors) {
             return then(Err(ONLY_MAPPED.into()));
         }
         if descriptors.is_empty() {
@@ -92,31 +95,31 @@ impl Guest {
         if !self.home_can(GUARDS) {
             return then(Err(ONLY_HOME.into()));
         }
-        let all: Option<Vec<LockedDescriptor>> = descriptors.iter().map(|descriptor| self.with_locks(*descriptor)).collect();
+        let all: Option<Vec<LockedDescriptor>> = descriptors.iter().map(|descriptor| self.with_locks(job, *descriptor)).collect();
         let fits = |all: &Vec<LockedDescriptor>| all.iter().map(|one| one.locks.len() + 1).sum::<usize>() <= MAX_HANDED_LOCKS;
         let Some(all) = all.filter(fits) else {
             return then(Err(MoveError::transient("the process has too many locks to migrate; try again").encode()));
         };
-        self.call(NOBODY, Call::HandOver(all), |_, _, result| {
+        self.call(Caller::nobody(job), Call::HandOver(all), |_, _, result| {
             then(if result == Ok(Value::Nothing) { Ok(()) } else { Err(refusal(result)) })
         });
     }
 
     /// Whether a description has a lock, but none of these descriptors.
-    fn has_lock_without(&self, descriptors: &[Descriptor]) -> bool {
+    fn has_lock_without(&self, job: JobId, descriptors: &[Descriptor]) -> bool {
         let is_missing = |handle: u64| descriptors.iter().all(|descriptor| descriptor.handle != handle);
         let is_held = |ranges: &Option<Ranges>| !ranges.as_ref().is_some_and(Ranges::is_empty);
-        lock(&self.locks)
-            .iter()
-            .any(|((_, handle, owner), ranges)| !matches!(owner, Owner::Process(_)) && is_held(ranges) && is_missing(*handle))
+        lock(&self.locks).iter().any(|((own, _, handle, owner), ranges)| {
+            *own == job && !matches!(owner, Owner::Process(_)) && is_held(ranges) && is_missing(*handle)
+        })
     }
 
     /// `None`: they are not all known.
-    fn with_locks(&self, Descriptor { pid, fd, handle }: Descriptor) -> Option<LockedDescriptor> {
+    fn with_locks(&self, job: JobId, Descriptor { pid, fd, handle }: Descriptor) -> Option<LockedDescriptor> {
         let node = lock(&self.files).get(&handle)?.node;
         let (held, mut locks) = (lock(&self.locks), Vec::<Lock>::new());
-        for holder @ (_, _, owner) in [(node, 0, Owner::Process(pid)), (node, handle, Owner::Description), (node, handle, Owner::Flock)] {
-            if let Some(ranges) = held.get(&holder) {
+        for (handle, owner) in [(0, Owner::Process(pid)), (handle, Owner::Description), (handle, Owner::Flock)] {
+            if let Some(ranges) = held.get(&(job, node, handle, owner)) {
                 locks.extend(ranges.as_ref()?.locks(owner));
             }
         }

@@ -9,9 +9,10 @@ use fuser::{Errno, Generation, ReplyDirectoryPlus};
 
 use super::answers::{attr, common_ttl, find, learn, look_then, some};
 use super::guest::Guest;
+use super::job::Caller;
 use super::names::{Known, Moment, Shown};
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Listing, Named, User, Value};
+use crate::trees::protocol::{Attributes, Call, Listing, Named, Value};
 
 /// Longest folder that can be read.
 const MAX_NAMES: usize = 2_000_000;
@@ -53,7 +54,7 @@ type Then = Box<dyn FnOnce(&Arc<Guest>, Names) + Send>;
 pub(super) type Learnt = Box<dyn FnOnce(&Arc<Guest>, Option<Arc<Vec<Named>>>) + Send>;
 
 /// Learns the first names of a folder, which are mostly all. If they are asked for already, `then` waits for that.
-pub(super) fn learn_then(guest: &Arc<Guest>, user: User, folder: u64, then: Learnt) {
+pub(super) fn learn_then(guest: &Arc<Guest>, user: Caller, folder: u64, then: Learnt) {
     let Ok(place) = guest.place(folder, None) else { return then(guest, None) };
     let mut learning = lock(&guest.learning);
     if let Some(waiting) = learning.get_mut(&folder) {
@@ -82,7 +83,7 @@ pub(super) fn learn_then(guest: &Arc<Guest>, user: User, folder: u64, then: Lear
 /// Gives names of an open folder from a position on; none at its end.
 pub(super) fn read_then(
     guest: &Arc<Guest>,
-    user: User,
+    user: Caller,
     handle: u64,
     offset: u64,
     then: impl FnOnce(&Arc<Guest>, Result<Vec<Item>, Errno>) + Send + 'static,
@@ -130,7 +131,7 @@ pub(super) fn read_then(
 }
 
 /// Asks for the names that follow these, which begin after position `start`, and of which the first are of this moment.
-fn all_then(guest: &Arc<Guest>, user: User, (folder, start): (u64, u64), (mut names, first): (Vec<Named>, Option<Moment>), then: Then) {
+fn all_then(guest: &Arc<Guest>, user: Caller, (folder, start): (u64, u64), (mut names, first): (Vec<Named>, Option<Moment>), then: Then) {
     let place = match guest.place(folder, None) {
         Ok(place) => place,
         Err(error) => return then(guest, Err(error)),
@@ -181,7 +182,7 @@ fn items(guest: &Guest, folder: u64, names: &[Named], offset: u64, place: usize)
 }
 
 /// Answers with names and what they lead to.
-pub(super) fn read_plus(guest: &Arc<Guest>, user: User, (folder, handle): (u64, u64), offset: u64, reply: ReplyDirectoryPlus) {
+pub(super) fn read_plus(guest: &Arc<Guest>, user: Caller, (folder, handle): (u64, u64), offset: u64, reply: ReplyDirectoryPlus) {
     read_then(guest, user, handle, offset, move |guest, result| {
         let items = some!(result, reply);
         add_all(guest, user, (folder, handle), items.into(), false, reply);
@@ -192,7 +193,7 @@ pub(super) fn read_plus(guest: &Arc<Guest>, user: User, (folder, handle): (u64, 
 /// begun. An empty one would be the end of the folder.
 fn add_all(
     guest: &Arc<Guest>,
-    user: User,
+    user: Caller,
     (folder, handle): (u64, u64),
     mut items: VecDeque<Item>,
     mut has_some: bool,
@@ -227,7 +228,7 @@ fn add_all(
 }
 
 /// What the kernel is to ask for when it needs it. It is held for it.
-fn listed(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Option<Shown> {
+fn listed(guest: &Guest, user: Caller, folder: u64, name: &[u8]) -> Option<Shown> {
     let mut names = lock(&guest.names);
     let shown = names.listed_folder(folder, name).filter(|_| guest.trusts(user))?;
     names.hold(shown.node);
@@ -236,7 +237,7 @@ fn listed(guest: &Guest, user: User, folder: u64, name: &[u8]) -> Option<Shown> 
 
 fn ask_for_one(
     guest: &Arc<Guest>,
-    user: User,
+    user: Caller,
     (folder, handle): (u64, u64),
     named: Named,
     items: VecDeque<Item>,

@@ -4,40 +4,41 @@ use std::sync::Arc;
 
 use fuser::Errno;
 
-use super::guest::Guest;
+use super::guest::{Guest, LockHolder};
+use super::job::Caller;
+use crate::environment::JobId;
 use crate::holder::maps;
-use crate::holder::shared::{FolderTrees, Patience};
+use crate::holder::shared::Patience;
 use crate::holder::shared_descriptors::delegation::{Coherence, Description, Key, LockCall, Route, Ticket, wait_for};
-use crate::holder::shared_descriptors::filesystem::process_of;
 use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::protocol::{Done, Lock, NO_FILE, Owner, What};
-use crate::trees::protocol::{CHECKS_LOCKS, Call, Outcome, User, Value};
+use crate::trees::protocol::{CHECKS_LOCKS, Call, Outcome, Value};
 
 impl Guest {
     /// Takes, changes or gives back a lock. The guest sees what others have written when it has it.
     pub(super) fn lock_then(
         self: &Arc<Self>,
-        (user, process): (User, i32),
+        (user, tid): (Caller, u32),
         (node, handle): (u64, u64),
         asked: Lock,
         patience: Option<Patience>,
         then: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) {
-        let (guest, call) = (self.clone(), LockCall::Set(Description::InTree(user, handle), asked));
-        self.shared().delegations.route(Key::InTree(node), call, move |route| match route {
+        let (guest, call) = (self.clone(), LockCall::Set(Description::InTree(*user, handle), asked));
+        self.job(user.job).shared().delegations.route(Key::InTree(node), call, move |route| match route {
             Route::Local => {
-                guest.note(node, handle, &asked);
+                guest.note(user.job, node, handle, &asked);
                 then(Ok(()));
             }
-            Route::Home(ticket) => guest.lock_at_home(ticket, (user, process), (node, handle), asked, patience, then),
+            Route::Home(ticket) => guest.lock_at_home(ticket, (user, tid), (node, handle), asked, patience, then),
         });
     }
 
     fn lock_at_home(
         self: &Arc<Self>,
         ticket: Ticket,
-        (user, process): (User, i32),
+        (user, tid): (Caller, u32),
         (node, handle): (u64, u64),
         asked: Lock,
         patience: Option<Patience>,
@@ -45,13 +46,17 @@ impl Guest {
     ) {
         let guest = self.clone();
         let ask = move || {
-            let shared = guest.shared();
+            let job = guest.job(user.job);
+            if job.id != user.job {
+                return then(Err(Errno::ESRCH));
+            }
+            let shared = job.shared();
             let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
                 Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).acknowledged() }
             } else {
                 Call::Lock { handle, lock: asked }
             };
-            shared.ask_or_wait(NO_FILE, What::Tree(user, Box::new(call)), patience, move |_, result| {
+            shared.ask_or_wait(NO_FILE, What::Tree(*user, Box::new(call)), patience, move |_, result| {
                 let done = match result {
                     Ok(done) => done,
                     Err(error) => {
@@ -59,8 +64,8 @@ impl Guest {
                         return then(Err(Errno::from_i32(error)));
                     }
                 };
-                guest.note(node, handle, &asked);
-                ticket.done(TreeFile { guest: guest.clone(), node });
+                guest.note(user.job, node, handle, &asked);
+                ticket.done(TreeFile { guest: guest.clone(), job: user.job, node });
                 if is_release(&asked) {
                     return then(Ok(()));
                 }
@@ -77,57 +82,62 @@ impl Guest {
         // It is for others, too.
         self.share([node]);
         let stored = self.clone();
-        let ask = move || stored.flush(Box::new(ask));
+        let ask = move || stored.flush_then(user.job, ask);
         // Others may read what it wrote through a mapping as soon as it gives the lock back.
-        if is_release(&asked) && maps::shares(process, node) { self.forget_contents_then(node, ask) } else { ask() }
+        if is_release(&asked) && maps::shares(tid.cast_signed(), node) { self.forget_contents_then(node, ask) } else { ask() }
     }
 
     /// Finds out who has a lock that conflicts with this one.
     pub(super) fn test_lock_then(
         self: &Arc<Self>,
-        user: User,
+        user: Caller,
         (node, handle): (u64, u64),
         asked: Lock,
         then: impl FnOnce(Result<Done, i32>) + Send + 'static,
     ) {
-        let (guest, call) = (self.clone(), LockCall::Test(Description::InTree(user, handle), asked));
-        self.shared().delegations.route(Key::InTree(node), call, move |route| {
+        let (guest, call) = (self.clone(), LockCall::Test(Description::InTree(*user, handle), asked));
+        self.job(user.job).shared().delegations.route(Key::InTree(node), call, move |route| {
             let Route::Home(ticket) = route else { return then(Ok(Done::Holder(None))) };
-            let (home, what) = (guest.shared().home.clone(), What::Tree(user, Box::new(Call::TestLock { handle, lock: asked })));
+            let (home, what) = (guest.shared().home.clone(), What::Tree(*user, Box::new(Call::TestLock { handle, lock: asked })));
             let answer = move |result| {
                 drop(ticket);
                 then(result);
             };
-            guest.when_open(handle, move || home.ask_then(NO_FILE, &what, answer));
+            guest.when_open(handle, move || home.ask_for(user.job, NO_FILE, &what, answer));
         });
     }
 
-    /// The process of a thread has closed a file, and so loses its record locks on it.
-    pub(super) fn unlock_then(self: &Arc<Self>, user: User, (node, handle): (u64, u64), tid: u32, then: impl FnOnce() + Send + 'static) {
-        let guest = self.clone();
-        self.shared().delegations.route(Key::InTree(node), LockCall::Close, move |route| {
+    /// The process of a thread has closed a file, and so loses its record locks on it. `has_served_locks`: it may have some by a description.
+    pub(super) fn unlock_then(
+        self: &Arc<Self>,
+        (user, tid): (Caller, u32),
+        (node, handle): (u64, u64),
+        has_served_locks: bool,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        let (guest, job) = (self.clone(), self.job(user.job));
+        job.shared().delegations.route(Key::InTree(node), LockCall::Close, move |route| {
             // Home keeps a description for each process that has taken locks, until that releases all at once.
-            let was_locked = lock(&guest.locks).keys().any(|(locked, ..)| *locked == node);
-            let pid = was_locked.then(|| process_of(tid));
-            let pid = pid.filter(|pid| lock(&guest.locks).contains_key(&(node, 0, Owner::Process(*pid))));
-            // The file may have been locked when the process left. A node has its inode's number, unless two file systems use that.
-            let pid = pid.or_else(|| guest.shared().may_have_locked(node, || process_of(tid)).then(|| process_of(tid)));
+            let was_locked = lock(&guest.locks).keys().any(|(own, locked, ..)| (*own, *locked) == (user.job, node));
+            let pid = (was_locked || has_served_locks).then(|| job.process(tid));
+            let pid = pid.filter(|pid| has_served_locks || lock(&guest.locks).contains_key(&(user.job, node, 0, Owner::Process(*pid))));
             match (route, pid) {
                 (Route::Home(ticket), Some(pid)) => {
-                    guest.lock_at_home(ticket, (user, pid), (node, handle), Lock::none_of(pid), None, |_| then());
+                    guest.lock_at_home(ticket, (user, tid), (node, handle), Lock::none_of(pid), None, |_| then());
                 }
                 _ => then(),
             }
         });
     }
 
-    /// The guest has a lock on this file.
-    pub(super) fn has_lock(&self, node: u64) -> bool {
-        lock(&self.locks).iter().any(|((locked, ..), held)| *locked == node && !held.as_ref().is_some_and(Ranges::is_empty))
+    /// A job has a lock on this file. The environment itself asks about all jobs.
+    pub(super) fn has_lock(&self, job: JobId, node: u64) -> bool {
+        let is_meant = |(own, locked, ..): &LockHolder| *locked == node && [*own, JobId::NONE].contains(&job);
+        lock(&self.locks).iter().any(|(holder, held)| is_meant(holder) && !held.as_ref().is_some_and(Ranges::is_empty))
     }
 
-    fn note(&self, node: u64, handle: u64, asked: &Lock) {
-        let holder = (node, if matches!(asked.owner, Owner::Process(_)) { 0 } else { handle }, asked.owner);
+    fn note(&self, job: JobId, node: u64, handle: u64, asked: &Lock) {
+        let holder = (job, node, if matches!(asked.owner, Owner::Process(_)) { 0 } else { handle }, asked.owner);
         let mut locks = lock(&self.locks);
         if asked.releases_all() {
             locks.remove(&holder);
@@ -140,6 +150,7 @@ impl Guest {
 /// A file whose locks may be delegated.
 struct TreeFile {
     guest: Arc<Guest>,
+    job: JobId,
     node: u64,
 }
 
@@ -149,10 +160,9 @@ impl Coherence for TreeFile {
     }
 
     fn flush(&self) {
-        if maps::anybody(|pid| maps::shares(pid, self.node)) {
-            wait_for(|done| self.guest.forget_contents_then(self.node, done));
-        }
-        self.guest.shared().flush_writes();
+        wait_for(|done| self.guest.write_back_then(self.node, done));
+        self.guest.job(self.job).finish_outputs();
+        wait_for(|done| self.guest.flush_then(self.job, done));
     }
 }
 

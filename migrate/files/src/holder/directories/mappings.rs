@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering;
 use mosix_sys::procfs;
 use rustix::fs::OFlags;
 
-use super::guest::{Guest, NOBODY};
+use super::guest::Guest;
+use super::job::Caller;
+use crate::environment::JobId;
 use crate::lock;
 use crate::trees::openers::is_written;
 use crate::trees::protocol::{Call, GUARDS, Value};
@@ -95,11 +97,20 @@ impl Guest {
     }
 
     /// Asks home for a claim on an open file. When it is granted, the kernel has dropped what others have changed before.
-    pub(super) fn claim_then(self: &Arc<Self>, node: u64, is_writable: bool, then: impl FnOnce(Result<(), String>) + Send + 'static) {
-        let Some((handle, path)) = self.place(node, None).ok().and_then(|place| Some((place.handle?, place.path))) else {
+    pub(super) fn claim_then(
+        self: &Arc<Self>,
+        job: JobId,
+        node: u64,
+        is_writable: bool,
+        then: impl FnOnce(Result<(), String>) + Send + 'static,
+    ) {
+        let handles: Vec<(u64, u64)> = self.handles_of(job).into_iter().filter(|(_, other)| *other == node).collect();
+        let Some((handle, path)) = handles.iter().max().and_then(|(handle, _)| Some((*handle, self.place(node, None).ok()?.path))) else {
             return then(Err("the file is not open".into()));
         };
-        if !self.maps_uncached.load(Ordering::Relaxed) && lock(&self.files).values().any(|file| file.node == node && !file.is_cached) {
+        if !self.maps_uncached.load(Ordering::Relaxed)
+            && lock(&self.files).values().any(|file| (file.job, file.node) == (job, node) && !file.is_cached)
+        {
             return then(Err("it is not cached, and mapping such a file needs Linux 6.6".into()));
         }
         if is_for_monitors(&path) {
@@ -116,7 +127,9 @@ impl Guest {
         let guest = self.clone();
         self.when_open(handle, move || {
             let after = lock(&guest.names).acknowledged();
-            guest.call(NOBODY, Call::Claim { handle, is_writable, after }, |guest, _, result| match result {
+            // Home takes the two in this order.
+            guest.adopt_then(job, handles, || ());
+            guest.call(Caller::nobody(job), Call::Claim { handle, is_writable, after }, |guest, _, result| match result {
                 Ok(Value::News(news)) => guest.apply(news, Box::new(|| then(Ok(())))),
                 result => then(Err(refusal(result))),
             });

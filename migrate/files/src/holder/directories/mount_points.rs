@@ -51,6 +51,10 @@ impl MountPoints {
     pub(super) fn declare(&self, directory: u64, value: &[u8]) -> Result<(), Errno> {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         for (kind, name) in value.split(|byte| *byte == b'/').filter_map(<[u8]>::split_first) {
+            // Each job of an environment declares the same ones.
+            if all.iter().any(|point| point.directory == directory && point.name == name) {
+                continue;
+            }
             if all.len() >= MAX_MOUNT_POINTS {
                 return Err(Errno::ENOSPC);
             }
@@ -96,6 +100,7 @@ mod tests {
         assert!(usr.attributes.is_folder() && !bin.attributes.is_folder());
         assert!(usr.node != bin.node && is_mount_point(usr.node) && !is_mount_point(7));
         assert_eq!((points.shown(bin.node), points.shown(7), points.find(8, b"usr")), (Some(bin), None, None));
-        assert!(points.declare(7, &b"fx/".repeat(MAX_MOUNT_POINTS)).is_err());
+        points.declare(7, &b"dusr/".repeat(MAX_MOUNT_POINTS)).unwrap();
+        assert!((0..MAX_MOUNT_POINTS).any(|number| points.declare(7, format!("f{number}/").as_bytes()).is_err()));
     }
 }

@@ -8,10 +8,11 @@ use fuser::{Errno, FileHandle, ReplyOpen};
 use super::answers::{opened, some};
 use super::deferred_closes::{Contents, Reuse};
 use super::guest::{Delivery, Guest};
+use super::job::Caller;
 use super::names::{Moment, Names};
 use super::programs;
 use crate::lock;
-use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, READ_AHEAD, UNCACHED_CLOSE, User, Value};
+use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, READ_AHEAD, UNCACHED_CLOSE, Value};
 
 /// Flags of open(2) that make no difference to a file that is only read.
 const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
@@ -23,11 +24,11 @@ fn only_reads(flags: i32) -> bool {
 }
 
 /// Home decides who may use `O_NOATIME`, and it would apply to later opens.
-fn may_defer(guest: &Guest, user: User, flags: i32) -> bool {
+fn may_defer(guest: &Guest, user: Caller, flags: i32) -> bool {
     only_reads(flags) && flags & libc::O_NOATIME == 0 && guest.trusts(user)
 }
 
-pub(super) fn open(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
+pub(super) fn open(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i32, reply: ReplyOpen) {
     let mut names = lock(&guest.names);
     names.count_open(node);
     let next = if may_defer(guest, user, flags) && names.is_new(node) { names.next_files(node) } else { Vec::new() };
@@ -41,12 +42,12 @@ pub(super) fn open(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flag
     next.into_iter().for_each(|next| read_ahead(guest, user, next));
 }
 
-fn reuse_or_ask(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
-    let reuse = lock(&guest.names).reuse(node, user);
+fn reuse_or_ask(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i32, reply: ReplyOpen) {
+    let reuse = lock(&guest.names).reuse(node, *user);
     match reuse {
         Some(Reuse::Ready(handle, contents)) => {
             contents.into_iter().for_each(|contents| guest.keep_contents(handle, contents));
-            let how = opened(guest, node, handle, true, flags);
+            let how = opened(guest, user, (node, handle), true, flags);
             let tasks = lock(&guest.names).before_reading(node);
             guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
         }
@@ -58,19 +59,19 @@ fn reuse_or_ask(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: 
     }
 }
 
-fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32, reply: ReplyOpen) {
+fn ask_home(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i32, reply: ReplyOpen) {
     let (file, handle) = (some!(guest.place(node, None), reply), guest.new_handle());
     let changed = if flags & libc::O_TRUNC != 0 { vec![node] } else { Vec::new() };
     let executes = flags & EXECUTES != 0;
     let mut names = lock(&guest.names);
     let is_known = only_reads(flags) && guest.trusts(user) && names.grant_open(node, user.uid, handle);
-    let defers = may_defer(guest, user, flags) && names.request_deferral(node, user, handle, false);
+    let defers = may_defer(guest, user, flags) && names.request_deferral(node, *user, handle, false);
     let call = Call::Open { file, flags: if defers { flags | DEFER_CLOSE } else { flags }, handle, is_new: names.is_new(node) };
     if is_known {
         // Under the lock: whoever finds the granted open must be able to wait for it.
         guest.open_later(handle);
         drop(names);
-        reply.opened(FileHandle(handle), opened(guest, node, handle, true, flags));
+        reply.opened(FileHandle(handle), opened(guest, user, (node, handle), true, flags));
         // Reads that have locked pages wait for this answer.
         return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
             let mut names = lock(&guest.names);
@@ -89,14 +90,14 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
     guest.change(user, changed, call, move |guest, moment, mut result| {
         let contents = record(&mut lock(&guest.names), (node, handle), (user, flags), moment, &mut result);
         match result {
-            Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, user) => {
+            Ok(Value::Opened { attributes, .. }) if executes && programs::changes_ids(&attributes, *user) => {
                 guest.call(user, Call::Close(handle), |_, _, _| ());
                 programs::refer(guest, (user, tid), node, reply);
             }
             Err(Errno::EACCES) if executes => programs::refer(guest, (user, tid), node, reply),
             Ok(Value::Opened { attributes, is_watched, .. }) => {
                 contents.into_iter().for_each(|contents| guest.keep_contents(handle, contents));
-                let how = opened(guest, node, handle, is_watched, flags);
+                let how = opened(guest, user, (node, handle), is_watched, flags);
                 if is_watched {
                     guest.may_write((node, handle), user, flags, attributes, flags & libc::O_TRUNC != 0);
                 }
@@ -109,9 +110,9 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, flags: i32,
 }
 
 /// Opens a small file before the guest does.
-fn read_ahead(guest: &Arc<Guest>, user: User, node: u64) {
+fn read_ahead(guest: &Arc<Guest>, user: Caller, node: u64) {
     let (mut names, handle) = (lock(&guest.names), guest.new_handle());
-    let Some(file) = names.place(node).filter(|_| names.request_deferral(node, user, handle, true)) else { return };
+    let Some(file) = names.place(node).filter(|_| names.request_deferral(node, *user, handle, true)) else { return };
     // Under the lock: an open that finds the request must be able to wait for it.
     guest.open_later(handle);
     drop(names);
@@ -147,7 +148,7 @@ fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result:
 fn record(
     names: &mut Names,
     (node, handle): (u64, u64),
-    (user, flags): (User, i32),
+    (user, flags): (Caller, i32),
     moment: Moment,
     result: &mut Result<Value, Errno>,
 ) -> Option<Contents> {
@@ -165,7 +166,7 @@ fn record(
 }
 
 /// The guest has closed the last descriptor of a description.
-pub(super) fn release(guest: &Arc<Guest>, user: User, node: u64, handle: u64) {
+pub(super) fn release(guest: &Arc<Guest>, user: Caller, node: u64, handle: u64) {
     guest.long_writes.release(handle);
     let file = guest.remove(handle);
     let may_drop = file.is_some_and(|file| !file.is_written) && guest.home_can(UNCACHED_CLOSE);
@@ -194,7 +195,7 @@ impl Guest {
     pub(super) fn close_due(self: &Arc<Self>) {
         let due = lock(&self.names).deferred.take_due(Instant::now());
         for (user, handle) in due {
-            self.call(user, Call::Close(handle), |guest, _, _| {
+            self.call(user.into(), Call::Close(handle), |guest, _, _| {
                 lock(&guest.names).deferred.closed();
                 guest.close_due();
             });
@@ -207,7 +208,7 @@ impl Guest {
         let idle = node.filter(|node| !names.is_small(*node)).and_then(|node| names.deferred.take(node));
         drop(names);
         match idle {
-            Some((user, handle)) => self.call(user, Call::Close(handle), |guest, _, _| then(guest)),
+            Some((user, handle)) => self.call(user.into(), Call::Close(handle), |guest, _, _| then(guest)),
             None => then(self),
         }
     }

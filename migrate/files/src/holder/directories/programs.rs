@@ -3,14 +3,14 @@
 //! The guest's kernel ignores set-user-ID and set-group-ID bits on this file system, and would let a user read an execute-only program through
 //! `/proc`. So execve(2) of such a program is passed to a callback before it has any effect.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use fuser::{Errno, ReplyOpen};
 
 use super::guest::Guest;
+use super::job::Caller;
+use crate::holder::requests::{Then, ToJob, Unanswered};
 use crate::trees::protocol::{Attributes, Call, User};
 
 /// Called for each such execve(2). It runs in the process of the [`Server`](crate::Server), and must not block.
@@ -23,13 +23,17 @@ pub struct PrivilegedStart {
     pub tid: u32,
     /// The program's absolute path.
     pub path: PathBuf,
-    reply: ReplyOpen,
+    reply: Unanswered,
 }
 
 impl PrivilegedStart {
+    pub(crate) fn new(tid: u32, path: PathBuf, then: Then) -> Self {
+        Self { tid, path, reply: Unanswered::new(then, Err(libc::EIO)) }
+    }
+
     /// Makes the call return `errno`.
-    pub fn fail(self, errno: i32) {
-        self.reply.error(Errno::from_i32(errno));
+    pub fn fail(mut self, errno: i32) {
+        self.reply.fail(errno);
     }
 }
 
@@ -40,13 +44,12 @@ pub(super) fn changes_ids(file: &Attributes, user: User) -> bool {
 }
 
 /// Passes an execve(2) to the callback if the user may execute the file, and else fails it.
-pub(super) fn refer(guest: &Arc<Guest>, (user, tid): (User, u32), node: u64, reply: ReplyOpen) {
-    let (Ok(file), Some(callback)) = (guest.place(node, None), guest.on_privileged_program.get().cloned()) else {
-        return reply.error(Errno::EACCES);
-    };
-    let path = OsStr::from_bytes(&file.path).into();
+pub(super) fn refer(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, reply: ReplyOpen) {
+    let Ok(file) = guest.place(node, None) else { return reply.error(Errno::EACCES) };
+    let job = guest.job(user.job);
+    let request = ToJob::PrivilegedProgram { tid: job.thread(tid).unwrap_or(0), path: file.path.clone() };
     guest.call(user, Call::Access { file, mask: libc::X_OK.cast_unsigned() }, move |_, _, allowed| match allowed {
-        Ok(_) => callback(PrivilegedStart { tid, path, reply }),
+        Ok(_) => job.ask_then(request, Box::new(|result| reply.error(Errno::from_i32(result.err().unwrap_or(libc::EIO))))),
         Err(error) => reply.error(error),
     });
 }

@@ -3,24 +3,26 @@
 //! The guest's kernel opens these, or connects to them, without asking the file system, and so reaches an object of the wrong node. The lookup of the name is
 //! the only sign of that. Such names are therefore never cached, and each lookup is passed to a callback before it is answered.
 
-use std::ffi::OsStr;
 use std::fmt;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fuser::{Errno, ReplyEntry};
+use serde::{Deserialize, Serialize};
 
 use super::answers::show;
 use super::guest::Guest;
+use super::job::Caller;
 use super::names::Shown;
+use crate::holder::requests::{Then, ToJob, Unanswered};
 use crate::lock;
+use crate::protocol::Done;
 
 /// Called for each lookup of a FIFO, socket or device file in a served tree. It runs in the process of the [`Server`](crate::Server), and must not block.
 pub type OnSpecialFile = Arc<dyn Fn(SpecialLookup) + Send + Sync>;
 
 /// File types that the guest's kernel handles without the file system.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpecialKind {
     /// A named pipe.
     Fifo,
@@ -49,12 +51,15 @@ pub struct SpecialLookup {
     tid: u32,
     path: PathBuf,
     kind: SpecialKind,
-    guest: Arc<Guest>,
-    shown: Shown,
-    reply: Option<ReplyEntry>,
+    rdev: u64,
+    reply: Unanswered,
 }
 
 impl SpecialLookup {
+    pub(crate) fn new(tid: u32, path: PathBuf, kind: SpecialKind, rdev: u64, then: Then) -> Self {
+        Self { tid, path, kind, rdev, reply: Unanswered::new(then, Ok(Done::Nothing)) }
+    }
+
     /// The calling thread, in the guest's PID namespace; 0 for a caller outside it.
     pub fn tid(&self) -> u32 {
         self.tid
@@ -72,7 +77,7 @@ impl SpecialLookup {
 
     /// `st_rdev` of a device file.
     pub fn rdev(&self) -> u64 {
-        self.shown.attributes.device.into()
+        self.rdev
     }
 
     /// Answers the lookup normally, as dropping it does.
@@ -80,18 +85,13 @@ impl SpecialLookup {
 
     /// Fails the lookup. If the kernel was revalidating a name, it looks the name up once more, unless the error is `EINTR` or `ENOMEM`.
     pub fn fail(mut self, errno: i32) {
-        if let Some(reply) = self.reply.take() {
-            lock(&self.guest.names).release(self.shown.node, 1);
-            reply.error(Errno::from_i32(errno));
-        }
+        self.reply.fail(errno);
     }
 }
 
 impl Drop for SpecialLookup {
     fn drop(&mut self) {
-        if let Some(reply) = self.reply.take() {
-            show(&self.guest, &self.shown, reply);
-        }
+        self.reply.answer();
     }
 }
 
@@ -102,10 +102,17 @@ impl fmt::Debug for SpecialLookup {
 }
 
 /// Answers a lookup by thread `tid` with a node that is held for the kernel.
-pub(super) fn answer_lookup(guest: &Arc<Guest>, tid: u32, shown: Shown, reply: ReplyEntry) {
-    let (Some(kind), Some(callback)) = (SpecialKind::of(shown.attributes.mode), guest.on_special_file.get()) else {
-        return show(guest, &shown, reply);
+pub(super) fn answer_lookup(guest: &Arc<Guest>, (user, tid): (Caller, u32), shown: Shown, reply: ReplyEntry) {
+    let Some(kind) = SpecialKind::of(shown.attributes.mode) else { return show(guest, &shown, reply) };
+    let (job, guest) = (guest.job(user.job), guest.clone());
+    let path = guest.place(shown.node, None).map(|place| place.path).unwrap_or_default();
+    let request = ToJob::SpecialFile { tid: job.thread(tid).unwrap_or(0), path, kind, rdev: shown.attributes.device.into() };
+    let answer = move |result| match result {
+        Ok(_) => show(&guest, &shown, reply),
+        Err(errno) => {
+            lock(&guest.names).release(shown.node, 1);
+            reply.error(Errno::from_i32(errno));
+        }
     };
-    let path = guest.place(shown.node, None).map(|place| OsStr::from_bytes(&place.path).into()).unwrap_or_default();
-    callback(SpecialLookup { tid, path, kind, guest: guest.clone(), shown, reply: Some(reply) });
+    job.ask_then(request, Box::new(answer));
 }

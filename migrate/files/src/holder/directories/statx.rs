@@ -7,12 +7,13 @@ use fuser::{Errno, ReplyStatx, StatxAttr};
 
 use super::answers::{attr, some, ttl};
 use super::guest::Guest;
+use super::job::Caller;
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, User, Value};
+use crate::trees::protocol::{Attributes, Call, Value};
 
 impl Guest {
     /// Answers as for stat(2), with the birth time.
-    pub(super) fn statx(self: &Arc<Self>, user: User, node: u64, handle: Option<u64>, reply: ReplyStatx) {
+    pub(super) fn statx(self: &Arc<Self>, user: Caller, node: u64, handle: Option<u64>, reply: ReplyStatx) {
         let shown = self.mount_points.shown(node).or_else(|| lock(&self.names).shown(node));
         if let Some(shown) = shown {
             return reply.statx(&ttl(self, shown.keeps_attributes), &with_birth(node, &shown.attributes));

@@ -1,11 +1,9 @@
 //! The guest's end of what home does [behind](super::behind) it: when home is asked, and who waits for that.
 
-use std::io::{Read, Write};
 use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use fuser::Errno;
@@ -13,11 +11,13 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::behind::{Answer, Behind};
 use super::guest::{Delivery, Guest, NOBODY};
-use crate::holder::order::fence::{ALL_DONE, SOME_LOST};
+use super::job::Caller;
+use crate::environment::JobId;
+use crate::holder::order::counter::Counted;
 use crate::holder::room::{Key, SPARE_ATTRIBUTE, spare_bytes};
 use crate::holder::shared_descriptors::delegation::wait_for;
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, User, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, Value};
 
 /// Nothing waits longer than two of these.
 const LOOK: Duration = Duration::from_millis(2);
@@ -40,7 +40,7 @@ impl Guest {
     }
 
     /// The guest has opened a file whose changes by others home reports; `is_new`: it may have made or emptied it.
-    pub(super) fn may_write(&self, file: (u64, u64), user: User, flags: i32, attributes: Attributes, is_new: bool) {
+    pub(super) fn may_write(&self, file: (u64, u64), user: Caller, flags: i32, attributes: Attributes, is_new: bool) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0 && !lock(&self.names).is_also_served(file.0);
         // A write may clear these bits.
         if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
@@ -94,7 +94,7 @@ impl Guest {
     }
 
     /// Takes changes of attributes, if they need not wait for home. Returns the new ones.
-    pub(super) fn set_behind(&self, node: u64, user: User, changes: &Changes) -> Option<Attributes> {
+    pub(super) fn set_behind(&self, node: u64, user: Caller, changes: &Changes) -> Option<Attributes> {
         let changed = self.with_behind(|behind| behind.set(node, user, changes))?;
         lock(&self.names).touch(&[node]);
         Some(changed)
@@ -106,16 +106,15 @@ impl Guest {
         nodes.into_iter().for_each(|node| behind.share(node));
     }
 
-    /// The agent is to know whether home lacks something.
+    /// Each job's agent is to know whether home lacks something of that job.
     fn with_behind<T>(&self, act: impl FnOnce(&mut Behind) -> T) -> T {
         let mut behind = lock(&self.behind);
-        let before = behind.is_behind();
         let result = act(&mut behind);
-        let _ = match (before, behind.is_behind()) {
-            (false, true) => self.is_behind.write(1).map(drop),
-            (true, false) => self.is_behind.read().map(drop),
-            _ => Ok(()),
-        };
+        let mut counted = lock(&self.counted);
+        counted.retain(|job, _| behind.late_jobs().any(|late| late == *job));
+        for job in behind.late_jobs() {
+            counted.entry(job).or_insert_with(|| self.job(job).behind.iter().chain([&self.is_behind]).map(Counted::new).collect());
+        }
         result
     }
 
@@ -135,7 +134,10 @@ impl Guest {
             };
             let failed =
                 |results: &Vec<(u64, Result<_, i32>)>| results.iter().filter_map(|(file, result)| Some((*file, result.err()?))).collect();
-            let waiting = guest.with_behind(|behind| behind.stored(results.as_ref().map(failed).map_err(|error| *error)));
+            let failed = results.as_ref().map(failed).map_err(|error| *error);
+            let lost = lock(&guest.behind).nodes_of(&failed);
+            lost.into_iter().for_each(|node| guest.discard(node));
+            let waiting = guest.with_behind(|behind| behind.stored(failed));
             for attributes in results.into_iter().flatten().filter_map(|(_, result)| result.ok()) {
                 let mut names = lock(&guest.names);
                 let node = names.number_of(&attributes.inode);
@@ -158,19 +160,25 @@ impl Guest {
         }
     }
 
-    /// Does something when home has closed the files that the guest has closed, as far as that keeps others from running or locking them.
-    pub(super) fn when_closed(&self, then: impl FnOnce() + Send + 'static) {
-        let ready = lock(&self.behind).closing.when_closed(Box::new(then));
+    /// The same for all steps of a job so far.
+    pub(super) fn flush_then(self: &Arc<Self>, job: JobId, then: impl FnOnce() + Send + 'static) {
+        let last = lock(&self.behind).last_of_job(job);
+        self.store_then(last, then);
+    }
+
+    /// Does something when home has closed the files that a job has closed, as far as that keeps others from running or locking them.
+    pub(super) fn when_closed(&self, job: JobId, then: impl FnOnce() + Send + 'static) {
+        let ready = lock(&self.behind).closing.when_closed(job, Box::new(then));
         ready.into_iter().for_each(|then| then());
     }
 
     /// The guest has closed a descriptor. If it was the last one somebody may want to run or lock the file.
-    pub(super) fn may_close(&self, node: u64, handle: u64) {
+    pub(super) fn may_close(&self, job: JobId, node: u64, handle: u64) {
         let is_written = lock(&self.files).get(&handle).is_some_and(|file| file.is_written);
         let shown = lock(&self.names).shown(node);
         let is_program = is_written && shown.is_none_or(|shown| shown.attributes.mode & 0o111 != 0);
-        if is_program || self.has_lock(node) {
-            self.with_behind(|behind| behind.closing.may_close(handle));
+        if is_program || self.has_lock(job, node) {
+            self.with_behind(|behind| behind.closing.may_close(job, handle));
         }
     }
 
@@ -180,7 +188,7 @@ impl Guest {
     }
 
     /// The guest has closed a file: home does so when it has done all that came before.
-    pub(super) fn close(self: &Arc<Self>, user: User, handle: u64, call: Call) {
+    pub(super) fn close(self: &Arc<Self>, user: Caller, handle: u64, call: Call) {
         let last = lock(&self.behind).close(handle);
         let guest = self.clone();
         self.store_then(last, move || {
@@ -193,9 +201,9 @@ impl Guest {
     }
 
     /// Whether home must have written the guest's shared outputs before it makes this call.
-    pub(super) fn follows_outputs(&self, call: &Call) -> bool {
+    pub(super) fn follows_outputs(&self, job: JobId, call: &Call) -> bool {
         match call {
-            _ if !self.shared().outputs.is_behind() => false,
+            _ if lock(&self.names).also_served.is_empty() || !self.job(job).has_queued_outputs() => false,
             // The file may be that output.
             Call::Read { handle, .. } | Call::Write { handle, .. } | Call::Find { handle, .. } => {
                 let node = lock(&self.files).get(handle).map(|file| file.node);
@@ -255,27 +263,12 @@ impl Guest {
         file.map_or(0, |file| lock(&self.behind).last_of(|node| node == file))
     }
 
-    /// Lets nothing wait for long, and for nothing when the agent asks by `fence`. Returns when that closes.
-    pub(crate) fn keep_up(self: &Arc<Self>, mut fence: UnixStream) {
+    /// Lets nothing wait for long.
+    pub(crate) fn keep_up(self: &Arc<Self>) -> ! {
         loop {
-            let is_behind = self.shared().outputs.is_behind() || lock(&self.behind).is_behind();
-            let mut fds = [PollFd::new(fence.as_fd(), PollFlags::POLLIN), PollFd::new(self.is_behind.as_fd(), PollFlags::POLLIN)];
-            let (fds, timeout) = if is_behind {
-                (&mut fds[..1], PollTimeout::try_from(LOOK).unwrap_or(PollTimeout::ZERO))
-            } else {
-                (&mut fds[..], PollTimeout::NONE)
-            };
-            let is_asked = poll(fds, timeout).is_ok_and(|ready| ready > 0) && fds[0].any() == Some(true);
-            if is_asked {
-                let mut byte = [0];
-                if fence.read_exact(&mut byte).is_err() {
-                    return;
-                }
-                self.shared().outputs.finish_all();
-                let answer = if self.store_all() { ALL_DONE } else { SOME_LOST };
-                let _ = fence.write_all(&[answer]);
-            }
+            let _ = poll(&mut [PollFd::new(self.is_behind.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE);
             self.look();
+            std::thread::sleep(LOOK);
         }
     }
 
@@ -285,16 +278,5 @@ impl Guest {
             self.store();
         }
         waiting.into_iter().for_each(|then| then());
-    }
-
-    /// Waits until home has all. False if it could not do something, and the guest does not know yet.
-    fn store_all(self: &Arc<Self>) -> bool {
-        let (tell, done) = sync_channel(1);
-        let (guest, last) = (self.clone(), lock(&self.behind).last());
-        self.store_then(last, move || guest.when_closed(move || tell.send(()).unwrap_or(())));
-        while done.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
-            self.look();
-        }
-        !lock(&self.behind).has_errors()
     }
 }

@@ -6,13 +6,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use fuser::{Errno, ReplyWrite, Request};
+use fuser::{Errno, ReplyWrite};
 
 use super::behind::Answer;
 use super::guest::Guest;
+use super::job::Caller;
+use crate::environment::JobId;
 use crate::holder::long_writes::{Action, Piece};
 use crate::lock;
-use crate::trees::protocol::{Call, ECHOES, FRAGMENTS, User, Value};
+use crate::trees::protocol::{Call, ECHOES, FRAGMENTS, Value};
 
 /// Maximum size of one copy at home, during which the guest's other calls lack a thread there.
 const MAX_STEP_BYTES: u64 = 64 << 20;
@@ -20,16 +22,16 @@ const MAX_STEP_BYTES: u64 = 64 << 20;
 const MAX_COPY_BYTES: u64 = 0x7fff_f000;
 
 /// Answers a write(2). `flags` are those of the description.
-pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Piece<'_>, flags: i32, reply: ReplyWrite) {
+pub(super) fn write(guest: &Arc<Guest>, user: Caller, node: u64, piece: Piece<'_>, flags: i32, reply: ReplyWrite) {
     let Piece { tid, handle, offset, bytes } = piece;
     let (length, appends) = (bytes.len() as u32, flags & libc::O_APPEND != 0);
-    if let Some(callback) = guest.before_write.get().filter(|_| guest.home_can(ECHOES)) {
-        callback(tid.cast_signed(), bytes);
+    if guest.home_can(ECHOES) {
+        guest.job(user.job).before_write(tid, bytes);
     }
     if appends && flags & libc::O_DIRECT == 0 && !is_cached(guest, handle) {
         match guest.long_writes.begin(piece, || guest.home_can(FRAGMENTS)) {
             Action::Acknowledge(count) => return reply.written(count),
-            Action::Write(Cow::Owned(whole)) => return write_through(guest, guest.user(request), node, piece, (None, whole), false, reply),
+            Action::Write(Cow::Owned(whole)) => return write_through(guest, user, node, piece, (None, whole), false, reply),
             Action::Write(Cow::Borrowed(_)) => {}
         }
     }
@@ -50,28 +52,21 @@ pub(super) fn write(guest: &Arc<Guest>, request: &Request, node: u64, piece: Pie
         }
         Answer::Failed(error) => reply.error(Errno::from_i32(error)),
         // Others may have appended, too: only home knows the end.
-        Answer::AskHome => write_through(
-            guest,
-            guest.user(request),
-            node,
-            piece,
-            ((!appends).then_some(offset), bytes.to_vec()),
-            is_cached(guest, handle),
-            reply,
-        ),
+        Answer::AskHome => write_through(guest, user, node, piece, ((!appends).then_some(offset), bytes.to_vec()), false, reply),
     }
 }
 
-/// Answers `piece` when home has written `bytes` at `offset`, or else at the end of the file. `is_cached`: the kernel's pages have them.
+/// Answers `piece` when home has written `bytes` at `offset`, or else at the end of the file. `is_write_back`: they come from a mapping.
 pub(super) fn write_through(
     guest: &Arc<Guest>,
-    user: User,
+    user: Caller,
     node: u64,
     piece: Piece<'_>,
     (offset, bytes): (Option<u64>, Vec<u8>),
-    is_cached: bool,
+    is_write_back: bool,
     reply: ReplyWrite,
 ) {
+    let is_cached = is_write_back || is_cached(guest, piece.handle);
     let (handle, requested, is_long) = (piece.handle, piece.bytes.len(), bytes.len() > piece.bytes.len());
     let mode = lock(&guest.names).shown(node).map(|shown| shown.attributes.mode);
     guest.spend(bytes.len() as u64);
@@ -88,11 +83,25 @@ pub(super) fn write_through(
             Ok(count)
         });
         match if is_long { guest.long_writes.finish(handle, requested, result) } else { result } {
-            Ok(count) if is_stale => guest.forget_contents_then(node, move || reply.written(count)),
+            Ok(count) if is_stale => forget_contents_then(guest, user, (node, handle), move || reply.written(count)),
             Ok(count) => reply.written(count),
+            // The job has ended. After an error of its write-back, the kernel would fail the next close(2) of a sibling.
+            Err(Errno::ESRCH | Errno::EBADF | Errno::EINTR) if is_write_back && user.job != JobId::NONE => {
+                guest.discard(node);
+                reply.written(requested as u32);
+            }
             Err(error) => reply.error(error),
         }
     });
+}
+
+/// Drops the cache that a write has bypassed. It may be a sibling's, which gets its earlier signals and input first: a read that blocks the
+/// invalidation would not wait for them.
+fn forget_contents_then(guest: &Arc<Guest>, user: Caller, (node, handle): (u64, u64), then: impl FnOnce() + Send + 'static) {
+    match guest.place(node, Some(handle)) {
+        Ok(file) if guest.has_siblings() => guest.call(user, Call::Stat(file), move |guest, _, _| guest.forget_contents_then(node, then)),
+        _ => guest.forget_contents_then(node, then),
+    }
 }
 
 fn is_cached(guest: &Guest, handle: u64) -> bool {
@@ -102,7 +111,7 @@ fn is_cached(guest: &Guest, handle: u64) -> bool {
 /// A copy_file_range(2) into the file `node`.
 #[derive(Clone, Copy)]
 pub(super) struct RangeCopy {
-    pub(super) user: User,
+    pub(super) user: Caller,
     pub(super) node: u64,
     /// Handle and offset.
     pub(super) from: (u64, u64),

@@ -28,6 +28,8 @@ pub(crate) enum Task {
     Size(u64),
     /// Contents and size of the served descriptor with this inode number.
     Description(u64, Option<handles::Copy>),
+    /// All that is stale in the directories, which an environment serves.
+    Trees,
 }
 
 /// The tasks of one lane run one after the other.
@@ -37,6 +39,7 @@ pub(crate) enum Lane {
     Metadata,
     File(u64),
     Description(u64),
+    Trees,
 }
 
 impl Lane {
@@ -45,6 +48,7 @@ impl Lane {
             Task::Name(..) | Task::Attributes(_) => Self::Metadata,
             Task::Contents(node) | Task::Size(node) => Self::File(*node),
             Task::Description(inode, _) => Self::Description(*inode),
+            Task::Trees => Self::Trees,
         }
     }
 }

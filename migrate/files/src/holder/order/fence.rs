@@ -1,18 +1,21 @@
 //! Whoever hears of a guest sees what it has written: the agent tells home nothing before home has all that was acknowledged to the guest.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::eventfd::{EfdFlags, EventFd};
+
+use super::counter::{self, Counter};
+use crate::holder::requests::ToTrees;
+use crate::holder::shared::Present;
 
 /// The agent's end.
 #[derive(Debug)]
 pub struct Fence {
     /// Readable while home lacks something. It counts the trees and each output.
-    behind: OwnedFd,
+    behind: Counter,
     socket: UnixStream,
     unanswered: usize,
 }
@@ -20,13 +23,22 @@ pub struct Fence {
 /// The end of the [`Server`](crate::Server).
 #[derive(Debug)]
 pub struct Fenced {
-    pub(crate) behind: EventFd,
+    pub(crate) behind: Counter,
     pub(crate) socket: UnixStream,
 }
 
 /// Answers to the agent.
-pub(crate) const ALL_DONE: u8 = 0;
-pub(crate) const SOME_LOST: u8 = 1;
+const ALL_DONE: u8 = 0;
+const SOME_LOST: u8 = 1;
+
+/// Answers the agent until that closes its end.
+pub(crate) fn serve(mut socket: UnixStream, present: &Present) {
+    while socket.read_exact(&mut [0]).is_ok() {
+        let shared = present.get();
+        shared.outputs.finish_all();
+        let _ = socket.write_all(&[if shared.ask_trees(ToTrees::StoreAll).is_ok() { ALL_DONE } else { SOME_LOST }]);
+    }
+}
 
 impl Fence {
     /// Both ends.
@@ -34,9 +46,9 @@ impl Fence {
     /// # Errors
     /// There can be no more descriptors.
     pub fn new() -> io::Result<(Self, Fenced)> {
-        let behind = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_SEMAPHORE)?;
+        let behind = counter::new()?;
         let (socket, theirs) = UnixStream::pair()?;
-        Ok((Self { behind: behind.as_fd().try_clone_to_owned()?, socket, unanswered: 0 }, Fenced { behind, socket: theirs }))
+        Ok((Self { behind: behind.try_clone()?.into(), socket, unanswered: 0 }, Fenced { behind, socket: theirs }))
     }
 
     /// Waits until home has all that the guest has written, so long at most.

@@ -21,7 +21,7 @@ const NAME_TIMEOUT: Duration = Duration::from_millis(10);
 /// Interval at which a worker checks whether its task is blocked by a read.
 const STALL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum wait for a mark. Init may itself be waiting for an answer.
-const MARK_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The file system with home's directories.
 struct TreeMount {
@@ -54,6 +54,8 @@ pub(crate) struct Invalidator {
     descriptions: Vec<OwnedFd>,
     /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
     pub(crate) asks_again: AtomicBool,
+    /// Does a [`Task::Trees`].
+    pub(crate) refresh_trees: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 struct State {
@@ -87,6 +89,7 @@ impl Invalidator {
             trees: trees.map(mount).transpose()?,
             descriptions,
             asks_again: AtomicBool::default(),
+            refresh_trees: OnceLock::new(),
         });
         invalidator.add_worker(&mut lock(&invalidator.state))?;
         Ok(invalidator)
@@ -210,6 +213,7 @@ impl Invalidator {
             self.advance(state);
             match lane {
                 Lane::Metadata => self.drop_metadata(&tasks),
+                Lane::Trees => self.refresh_trees.get().into_iter().for_each(|refresh| refresh()),
                 Lane::File(node) => kernels.trees.iter().for_each(|kernel| {
                     if tasks.contains(&Task::Contents(node)) {
                         self.await_task(lane, kernel, &kernel.drop_contents(node));
@@ -248,7 +252,7 @@ impl Invalidator {
             match task {
                 Task::Name(directory, name) => names.push((*directory, name.as_slice())),
                 Task::Attributes(node) => self.drop_attributes(*node),
-                Task::Contents(_) | Task::Size(_) | Task::Description(..) => {}
+                Task::Contents(_) | Task::Size(_) | Task::Description(..) | Task::Trees => {}
             }
         }
         let Some((end, trees)) = lock(&self.state).leases_end.filter(|_| !names.is_empty()).zip(self.trees.as_ref()) else { return };

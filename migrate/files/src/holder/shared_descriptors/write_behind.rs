@@ -7,11 +7,11 @@
 //! Only writes for which home has [room](crate::holder::room) are taken. If home cannot write all the same, the rest is dropped, and the next call on the file tells why.
 
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use crate::holder::connection::Home;
+use crate::holder::order::counter::{Counted, Counter};
 use crate::holder::room::{Key, SPARE_ATTRIBUTE, spare_bytes};
 use crate::holder::server::Shown;
 use crate::holder::shared::FolderTrees;
@@ -32,14 +32,15 @@ pub(crate) struct WriteBehind {
 struct Output {
     file: u16,
     state: Mutex<State>,
-    /// The fence's eventfd, which counts this output while it has unwritten bytes.
-    counter: OnceLock<Arc<OwnedFd>>,
+    /// These count this output while it has unwritten bytes.
+    counters: OnceLock<Vec<Counter>>,
     trees: OnceLock<Weak<dyn FolderTrees>>,
 }
 
 #[derive(Default)]
 struct State {
     queue: WriteQueue<Piece>,
+    counted: Vec<Counted>,
     /// Why the guest's last writes were dropped.
     error: Option<i32>,
     /// A write has been answered with it. The kernel may have hidden that: of a long one it tells how much was written before. So the next one is, too.
@@ -97,7 +98,7 @@ impl WriteBehind {
         Self {
             home,
             outputs: outputs
-                .map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counter: OnceLock::new(), trees: OnceLock::new() })))
+                .map(|file| (file, Arc::new(Output { file, state: Mutex::default(), counters: OnceLock::new(), trees: OnceLock::new() })))
                 .collect(),
         }
     }
@@ -107,9 +108,8 @@ impl WriteBehind {
     }
 
     /// Call this before the first write.
-    pub(crate) fn count_in(&self, counter: OwnedFd) {
-        let counter = Arc::new(counter);
-        self.outputs.values().for_each(|output| drop(output.counter.set(counter.clone())));
+    pub(crate) fn count_in(&self, counters: &[Counter]) {
+        self.outputs.values().for_each(|output| drop(output.counters.set(counters.to_vec())));
     }
 
     /// Call this before the first write, too.
@@ -206,11 +206,11 @@ impl Output {
     fn change<T>(&self, state: &mut State, act: impl FnOnce(&mut WriteQueue<Piece>) -> T) -> T {
         let was_empty = state.queue.is_empty();
         let result = act(&mut state.queue);
-        let _ = match (self.counter.get(), was_empty, state.queue.is_empty()) {
-            (Some(counter), true, false) => rustix::io::write(counter, &1_u64.to_ne_bytes()),
-            (Some(counter), false, true) => rustix::io::read(counter, &mut [0; 8]),
-            _ => Ok(0),
-        };
+        if state.queue.is_empty() {
+            state.counted.clear();
+        } else if was_empty {
+            state.counted.extend(self.counters.get().into_iter().flatten().map(Counted::new));
+        }
         result
     }
 

@@ -3,7 +3,7 @@
 //! Inodes are found again by descriptors that are kept for those used last, else by their last known path: whoever finds another one there answers ESTALE,
 //! and the guest's kernel walks the path anew.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -25,6 +25,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::automounts::{self, open_mounted};
 use super::guards::{Claimant, Excludes, unless_guarded};
+use super::handles::{self, Handles};
 use super::kept::Kept;
 use super::rights::{Identity, Rights, assume, assume_root};
 use super::service::Held;
@@ -42,30 +43,40 @@ use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, UserCall, What};
 use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
-    ABILITIES, Attributes, CLOSE_DEFERRED, Call, Changes, DEFER_CLOSE, EXECUTES, Entry, Inode, Listing, MAX_DEFERRED, MAX_LISTING_BYTES,
-    MAY_LEAVE, Named, New, News, Outcome, Place, READ_AHEAD, Reference, Step, User, Value,
+    ABILITIES, Attributes, CLOSE_DEFERRED, Call, Changes, DEFER_CLOSE, EXECUTES, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE,
+    Named, New, News, Outcome, Place, READ_AHEAD, Reference, Step, User, Value,
 };
 
-/// Files that a guest has open.
-const MAX_HANDLES: usize = 16_384 + MAX_DEFERRED;
 /// Names that a listing may have, whatever their length.
 const MAX_NAMES: usize = 1000;
 /// Of a name in a listing beside the name itself.
 const NAMED_BYTES: usize = 100;
 
+/// The calls of one group on one connection.
 #[derive(Debug)]
 pub(super) struct Calls {
-    roots: Vec<(PathBuf, OwnedFd)>,
-    rights: Rights,
+    cache: Arc<Cache>,
+    owner: handles::Owner,
+    threads: Vec<i32>,
     groups: Groups,
-    held: Arc<Held>,
-    /// Of this connection among the group's.
-    number: u64,
-    pub(super) watch: Arc<Watch>,
-    kept: Mutex<Kept>,
-    handles: Mutex<HashMap<u64, Arc<File>>>,
+    /// It is a job of an environment, and has ended.
+    has_left: AtomicBool,
     /// Descriptions that stand for processes with record locks, by process and inode.
     lockers: Mutex<BTreeMap<(i32, Inode), Arc<File>>>,
+}
+
+/// What home keeps for one cache of a holder. The jobs of an environment share it.
+#[derive(Debug)]
+struct Cache {
+    roots: Vec<(PathBuf, OwnedFd)>,
+    rights: Rights,
+    watch: Arc<Watch>,
+    kept: Mutex<Kept>,
+    handles: Handles,
+    /// The owner of the handles with a deferred close: the environment, or the only group.
+    owner: handles::Owner,
+    /// The jobs of an environment.
+    jobs: Mutex<Vec<handles::Owner>>,
 }
 
 /// A descriptor by which an inode was found.
@@ -92,59 +103,99 @@ impl Calls {
         let mut roots: Vec<_> = folders.iter().filter_map(open).collect();
         // The innermost first.
         roots.sort_by_key(|(folder, _)| std::cmp::Reverse(folder.as_os_str().len()));
-        let (kept, handles, lockers) = Default::default();
+        let ((groups, kept, handles, jobs), owner) = (Default::default(), Self::register(held, &own));
+        let cache = Cache { roots, rights, watch: Arc::new(Watch::new(own.clone())), kept, handles, owner: owner.clone(), jobs };
+        Self { cache: Arc::new(cache), owner, threads: own, groups, has_left: false.into(), lockers: Mutex::default() }
+    }
+
+    /// Those of a job in this environment, which the `threads` make.
+    pub(super) fn join(&self, held: Arc<Held>, threads: Vec<i32>) -> Self {
+        let owner = Self::register(held, &threads);
+        self.watch().add_threads(&threads);
+        lock(&self.cache.jobs).push(owner.clone());
+        Self { cache: self.cache.clone(), owner, threads, groups: Groups::default(), has_left: false.into(), lockers: Mutex::default() }
+    }
+
+    fn register(held: Arc<Held>, threads: &[i32]) -> handles::Owner {
         let number = held.numbers.fetch_add(1, Ordering::Relaxed);
-        held.guards.set_threads(number, Some(own.clone()));
-        Self { roots, rights, groups: Groups::default(), held, number, watch: Arc::new(Watch::new(own)), kept, handles, lockers }
+        held.guards.set_threads(number, Some(threads.to_vec()));
+        handles::Owner { held, number }
+    }
+
+    pub(super) fn watch(&self) -> &Arc<Watch> {
+        &self.cache.watch
+    }
+
+    fn is_job(&self) -> bool {
+        self.owner != self.cache.owner
+    }
+
+    /// Makes a handle with a deferred close the job's own.
+    pub(super) fn adopt(&self, handle: u64) {
+        self.cache.handles.pass(handle, &self.cache.owner, &self.owner);
+    }
+
+    /// The group may soon run at home, where its stubs' files let it store through mappings.
+    pub(super) fn expect_return(&self) {
+        if self.is_job() {
+            self.watch().repeat_searches();
+        }
     }
 
     pub(super) fn events(&self) -> io::Result<Option<OwnedFd>> {
-        self.watch.events().map(|events| events.try_clone_to_owned()).transpose()
+        self.watch().events().map(|events| events.try_clone_to_owned()).transpose()
     }
 
     pub(super) fn close(&self) {
-        let handles: Vec<u64> = lock(&self.handles).keys().copied().collect();
-        handles.into_iter().for_each(|handle| self.close_one(handle, Watch::release));
+        if self.is_job() && !self.has_left.swap(true, Ordering::SeqCst) {
+            // A call that is still under way may never be answered, so its change must be reported.
+            self.watch().remove_threads(&self.threads);
+            lock(&self.cache.jobs).retain(|job| *job != self.owner);
+            self.expect_return();
+        }
+        self.cache.handles.of(&self.owner).into_iter().for_each(|(handle, _)| self.close_one(handle, Watch::release));
         lock(&self.lockers).clear();
-        *lock(&self.kept) = Kept::default();
-        self.watch.close();
+        if !self.is_job() {
+            *lock(&self.cache.kept) = Kept::default();
+            self.watch().close();
+        }
         self.end_claims();
     }
 
     pub(super) fn end_claims(&self) {
-        self.held.guards.end(Claimant::Connection(self.number), None);
+        self.owner.held.guards.end(Claimant::Connection(self.owner.number), None);
     }
 
     /// Those of all files that are open for the guest.
     pub(super) fn descriptors(&self) -> Vec<RawFd> {
-        let mut all: Vec<RawFd> = lock(&self.handles).values().map(AsRawFd::as_raw_fd).collect();
+        let mut all: Vec<RawFd> = self.cache.handles.of(&self.owner).into_iter().map(|(_, fd)| fd).collect();
         all.extend(lock(&self.lockers).values().map(AsRawFd::as_raw_fd));
         all
     }
 
     /// Descriptors of deleted files are kept for a moment; a later call closes them.
     pub(super) fn is_lingering(&self) -> bool {
-        self.watch.has_retired() || lock(&self.kept).expects_retry()
+        self.watch().has_retired() || lock(&self.cache.kept).expects_retry()
     }
 
     pub(super) fn polls(&self) -> bool {
-        self.watch.polls()
+        self.watch().polls()
     }
 
     fn identity(&self, user: User) -> Identity {
-        self.rights.identity(user, self.groups.of(user))
+        self.cache.rights.identity(user, self.groups.of(user))
     }
 
     pub(super) fn logged(&self) -> u64 {
-        self.watch.logged()
+        self.watch().logged()
     }
 
     pub(super) fn stamp(&self) -> Option<Stamp> {
-        Some(Stamp::new(self.number, self.watch.try_newest()?))
+        Some(Stamp::new(self.owner.number, self.watch().try_newest()?))
     }
 
     pub(super) fn take_unpushed(&self) -> Option<News> {
-        self.watch.take_unpushed()
+        self.watch().take_unpushed()
     }
 
     /// Changes attributes of a file that is served outside the trees.
@@ -161,6 +212,9 @@ impl Calls {
 
     /// Makes a call on the calling thread, which belongs to this guest.
     pub(super) fn make(&self, user: User, call: Call) -> std::result::Result<Done, i32> {
+        if self.has_left.load(Ordering::SeqCst) && call.has_effect() {
+            return Err(libc::ESRCH);
+        }
         assume(&self.identity(user)).map_err(|error| error.raw_os_error().unwrap_or(libc::EPERM))?;
         match call {
             // Whoever waits for a lock looks at these as at those of other files.
@@ -173,23 +227,23 @@ impl Calls {
                 Ok(Done::Tree(Outcome { as_of: news.newest, result: Ok(Value::News(news)) }))
             }
             call => {
-                let (as_of, may_reveal_change) = (self.watch.begin_call(&call), call.may_reveal_change());
-                let has_lost_names = self.watch.has_lost_names();
-                lock(&self.kept).expire(has_lost_names, Instant::now());
+                let (as_of, may_reveal_change) = (self.watch().begin_call(&call), call.may_reveal_change());
+                let has_lost_names = self.watch().has_lost_names();
+                lock(&self.cache.kept).expire(has_lost_names, Instant::now());
                 let result = self.dispatch(user, call).map_err(Errno::raw_os_error);
                 // The result may show changes that were made during the call. Those before them must be pushed first.
                 if may_reveal_change {
-                    self.watch.newest();
+                    self.watch().newest();
                 }
                 if result == Err(libc::ESTALE) {
-                    lock(&self.kept).expect_retry(Instant::now());
+                    lock(&self.cache.kept).expect_retry(Instant::now());
                 }
                 // Each moment costs those who work there.
-                if self.watch.has_left() && assume_root().is_ok() {
+                if self.watch().has_left() && assume_root().is_ok() {
                     // A tree may span several file systems.
-                    let of_devices: BTreeMap<_, _> = lock(&self.kept).folders();
-                    let roots = self.roots.iter().map(|(_, root)| root.as_fd());
-                    self.watch.unmark_left(&of_devices.values().map(AsFd::as_fd).chain(roots).collect::<Vec<_>>());
+                    let of_devices: BTreeMap<_, _> = lock(&self.cache.kept).folders();
+                    let roots = self.cache.roots.iter().map(|(_, root)| root.as_fd());
+                    self.watch().unmark_left(&of_devices.values().map(AsFd::as_fd).chain(roots).collect::<Vec<_>>());
                 }
                 Ok(Done::Tree(Outcome { as_of, result }))
             }
@@ -199,9 +253,11 @@ impl Calls {
     /// The changes by others after this one.
     fn news(&self, after: u64) -> News {
         // A shim maps no files: the other guests of this one are excluded by their claims.
-        let is_other = |pid: i32| pid.cast_unsigned() != std::process::id() && !self.held.guards.is_own(pid);
+        let is_away = |job: &handles::Owner, pid| job.held.guards.is_own(pid) && !job.held.is_returning();
+        let is_stub = |pid| self.cache.owner.held.guards.is_own(pid) || lock(&self.cache.jobs).iter().any(|job| is_away(job, pid));
+        let is_other = |pid: i32| pid.cast_unsigned() != std::process::id() && !is_stub(pid);
         let can_store = |opener: &Opener| opener.reads && opener.writes && is_other(opener.pid);
-        self.watch.since(after, |file| assume_root().is_err() || openers(file).iter().any(can_store))
+        self.watch().since(after, |file| assume_root().is_err() || openers(file).iter().any(can_store))
     }
 
     fn dispatch(&self, user: User, call: Call) -> Result<Value> {
@@ -209,7 +265,7 @@ impl Calls {
         match call {
             Call::Root(path) if path.is_empty() => Ok(Value::Count(ABILITIES)),
             Call::Root(path) if path == MAY_LEAVE => {
-                self.watch.may_leave();
+                self.watch().may_leave();
                 Ok(Value::Count(ABILITIES))
             }
             Call::Root(path) => self.root(&path).map(Value::Attributes),
@@ -260,7 +316,7 @@ impl Calls {
                 let create = |flags| openat(&folder, name, flags | creating, Mode::from_raw_mode(mode));
                 let file = with_umask(umask, || open_with(flags, create))?;
                 if user.uid == 0 && creating.contains(OFlags::EXCL) {
-                    self.held.add_made(inode(&look_at(&file)?));
+                    self.owner.held.add_made(inode(&look_at(&file)?));
                 }
                 self.opened(file, (handle, false))
             }
@@ -311,11 +367,14 @@ impl Calls {
             }
             Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
             Call::Claim { handle, is_writable, after } => {
+                self.adopt(handle);
                 Ok(self.claim(&*self.handle(handle)?, is_writable)?.map_or_else(Value::Refused, |()| Value::News(self.news(after))))
             }
             Call::HandOver(descriptors) => {
+                descriptors.iter().for_each(|one| self.adopt(one.handle));
                 let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
                 Ok(self
+                    .owner
                     .held
                     .plan_handover(with_files.collect::<Result<_>>()?)
                     .map_or_else(|error| Value::Refused(error.encode()), |()| Value::Nothing))
@@ -332,17 +391,22 @@ impl Calls {
     fn root(&self, path: &[u8]) -> Result<Attributes> {
         let path = Path::new(OsStr::from_bytes(path));
         let (root, rest) =
-            self.roots.iter().find_map(|(folder, root)| Some((root, path.strip_prefix(folder).ok()?))).ok_or(Errno::NOENT)?;
+            self.cache.roots.iter().find_map(|(folder, root)| Some((root, path.strip_prefix(folder).ok()?))).ok_or(Errno::NOENT)?;
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
         self.known(open_mounted(|flags| openat2(root, Path::new(".").join(rest), flags - OFlags::NOFOLLOW, Mode::empty(), within))?)
     }
 
     fn find(&self, place: &Place) -> Result<Found> {
-        if let Some(file) = place.handle.and_then(|handle| lock(&self.handles).get(&handle).cloned()) {
+        if let Some(file) = place.handle.and_then(|handle| self.cache.handles.get(handle)) {
             return Ok(Found::Open(file));
         }
-        let kept = lock(&self.kept).get(&place.inode);
-        if let Some(kept) = kept.or_else(|| self.watch.retained(&place.inode)) {
+        // The handle may have been that of a sibling which has ended.
+        self.find_by_path(place).or_else(|error| place.handle.and_then(|_| self.find_closing(&place.inode)).ok_or(error))
+    }
+
+    fn find_by_path(&self, place: &Place) -> Result<Found> {
+        let kept = lock(&self.cache.kept).get(&place.inode);
+        if let Some(kept) = kept.or_else(|| self.watch().retained(&place.inode)) {
             return Ok(Found::Path(kept));
         }
         let opened = self.by_path(place).or_else(|error| self.beside_the_path(place).ok_or(error))?;
@@ -356,14 +420,14 @@ impl Calls {
     fn find_closing(&self, wanted: &Inode) -> Option<Found> {
         // No file server is asked under the lock.
         let cached = |file: &File| statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::BTIME);
-        let open = lock(&self.handles).values().find(|file| cached(file).is_ok_and(|found| inode(&found) == *wanted)).cloned();
-        open.map(Found::Open).or_else(|| self.watch.retained(wanted).map(Found::Path))
+        let open = self.cache.handles.find(|file| cached(file).is_ok_and(|found| inode(&found) == *wanted));
+        open.map(Found::Open).or_else(|| self.watch().retained(wanted).map(Found::Path))
     }
 
     fn by_path(&self, place: &Place) -> Result<OwnedFd> {
         let path = Path::new(OsStr::from_bytes(&place.path));
         let below = |(folder, root)| Some((root, path.strip_prefix::<&PathBuf>(folder).ok()?));
-        let (root, rest) = self.roots.iter().map(|(folder, root)| (folder, root)).find_map(below).ok_or(Errno::STALE)?;
+        let (root, rest) = self.cache.roots.iter().map(|(folder, root)| (folder, root)).find_map(below).ok_or(Errno::STALE)?;
         let rest = if rest.as_os_str().is_empty() { Path::new(".") } else { rest };
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         let opened = open_mounted(|flags| openat2(root, rest, flags, Mode::empty(), within));
@@ -375,7 +439,7 @@ impl Calls {
     /// A folder on the way may have been renamed while the guest works in it. Then that is a known one.
     fn beside_the_path(&self, place: &Place) -> Option<OwnedFd> {
         let name = Path::new(OsStr::from_bytes(&place.path)).file_name()?;
-        let folders: Vec<_> = lock(&self.kept).folders();
+        let folders: Vec<_> = lock(&self.cache.kept).folders();
         let folder = folders.into_iter().map(|(_, folder)| folder).find(|folder| at(folder, name.as_bytes()) == Some(place.inode))?;
         let opened = openat(&folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
         (inode(&look_at(&opened).ok()?) == place.inode).then_some(opened)
@@ -384,15 +448,15 @@ impl Calls {
     /// Of other file systems nobody tells when a file is deleted.
     fn keep(&self, found: &Attributes, opened: &Arc<OwnedFd>) {
         if is_local(opened) {
-            lock(&self.kept).keep(found.inode, found.mode, opened.clone());
+            lock(&self.cache.kept).keep(found.inode, found.mode, opened.clone());
         }
     }
 
     /// A name of this inode has gone.
     fn let_go(&self, gone: Option<Inode>) {
         if let Some(gone) = gone {
-            lock(&self.kept).remove(&gone);
-            self.watch.unlinked(&gone);
+            lock(&self.cache.kept).remove(&gone);
+            self.watch().unlinked(&gone);
         }
     }
 
@@ -406,16 +470,16 @@ impl Calls {
     /// The object is watched before it is looked at.
     fn attributes(&self, fd: impl AsFd) -> Result<Attributes> {
         let watch = if attributes(&look_at(&fd)?, 0).is_folder() {
-            self.watch.folder(fd.as_fd())
+            self.watch().folder(fd.as_fd())
         } else {
-            self.watch.system(fd.as_fd()).map_or(0, |system| self.watch.links(system, fd.as_fd(), c""))
+            self.watch().system(fd.as_fd()).map_or(0, |system| self.watch().links(system, fd.as_fd(), c""))
         };
         Ok(attributes(&look_at(&fd)?, watch))
     }
 
     fn look(&self, entry: &Entry) -> Result<Attributes> {
         let folder = self.find(&entry.folder)?;
-        self.watch.is_used(folder.as_fd());
+        self.watch().is_used(folder.as_fd());
         self.known(open_mounted(|flags| openat(&folder, name_of(entry)?, flags, Mode::empty()))?)
     }
 
@@ -428,7 +492,7 @@ impl Calls {
         }
         let mut buffer = [MaybeUninit::uninit(); 32 << 10];
         let mut entries = RawDir::new(&folder, &mut buffer);
-        let (mut bytes, system) = (0, self.watch.system(folder.as_fd()));
+        let (mut bytes, system) = (0, self.watch().system(folder.as_fd()));
         while let Some(entry) = entries.next() {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
@@ -437,7 +501,7 @@ impl Calls {
             }
             // Folders are watched when the guest looks into them: each watch costs those who write there.
             let watch =
-                system.filter(|_| !entry.file_type().is_dir()).map(|system| self.watch.links(system, folder.as_fd(), entry.file_name()));
+                system.filter(|_| !entry.file_type().is_dir()).map(|system| self.watch().links(system, folder.as_fd(), entry.file_name()));
             let attributes = match self.look_in(&folder, name) {
                 Ok(attributes) if attributes.is_folder() => attributes,
                 Ok(attributes) => Attributes { watch: watch.unwrap_or(0), ..attributes },
@@ -535,7 +599,7 @@ impl Calls {
     // --- open files ------------------------------------------------------------------------------------------------------
 
     pub(super) fn handle(&self, handle: u64) -> Result<Arc<File>> {
-        lock(&self.handles).get(&handle).cloned().ok_or(Errno::BADF)
+        self.cache.handles.get(handle).ok_or(Errno::BADF)
     }
 
     fn open(&self, user: User, place: &Place, flags: i32, handle: (u64, bool)) -> Result<Value> {
@@ -549,8 +613,8 @@ impl Calls {
             Err(Errno::ACCESS | Errno::PERM)
                 if user.uid == 0
                     && flags & READ_AHEAD == 0
-                    && (self.held.has_made(&place.inode)
-                        || self.held.allows((place.inode.device, place.inode.number), flags & libc::O_ACCMODE)) =>
+                    && (self.owner.held.has_made(&place.inode)
+                        || self.owner.held.allows((place.inode.device, place.inode.number), flags & libc::O_ACCMODE)) =>
             {
                 assume_root().map_err(|_| Errno::ACCESS)?;
                 open()?
@@ -564,7 +628,9 @@ impl Calls {
             && attributes.size > 0
             && self.allows_deferral(&*self.handle(handle.0)?)
         {
-            attributes.mode |= CLOSE_DEFERRED;
+            self.cache.handles.pass(handle.0, &self.owner, &self.cache.owner);
+            // The end of the job may have closed it just before.
+            attributes.mode |= if self.has_left.load(Ordering::SeqCst) { 0 } else { CLOSE_DEFERRED };
         }
         Ok(value)
     }
@@ -572,7 +638,7 @@ impl Calls {
     /// Deferred closes must not prolong a claim, or use more than a quarter of the descriptors that all guests of this shim share.
     fn allows_deferral(&self, file: &File) -> bool {
         let has_room = getrlimit(Resource::Nofile).current.is_none_or(|limit| u64::from(file.as_raw_fd().cast_unsigned()) < limit / 4);
-        has_room && id_of(file).is_ok_and(|id| !self.held.guards.contains(id)) && self.watch.report_writers(file.as_fd())
+        has_room && id_of(file).is_ok_and(|id| !self.owner.held.guards.contains(id)) && self.watch().report_writers(file.as_fd())
     }
 
     /// A reference bypasses the permissions of directories, so it is no way to other users' files.
@@ -581,54 +647,40 @@ impl Calls {
         let path = assume_root().and_then(|()| reference.open(folder.as_fd())).map_err(|_| Errno::NOENT)?;
         let found = look_at(&path)?;
         let is_owned = self.identity(user).owns(found.stx_uid);
-        let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.held.allows(reference.id, access));
+        let is_held = [libc::O_RDONLY, libc::O_WRONLY].into_iter().any(|access| self.owner.held.allows(reference.id, access));
         if !FileType::from_raw_mode(found.stx_mode.into()).is_file() || !is_owned && !is_held {
             return Err(Errno::ACCESS);
         }
         if is_owned && found.stx_nlink == 0 {
-            self.held.add_made(inode(&found));
+            self.owner.held.add_made(inode(&found));
         }
         // The handle counts as a file that the group has open, so it must give no further access.
-        let reads = is_owned || self.held.allows(reference.id, libc::O_RDONLY);
+        let reads = is_owned || self.owner.held.allows(reference.id, libc::O_RDONLY);
         self.opened(openat(CWD, link(&path), opening(if reads { libc::O_RDONLY } else { libc::O_WRONLY }), Mode::empty())?, (handle, false))
     }
 
     fn opened(&self, file: OwnedFd, (handle, is_new): (u64, bool)) -> Result<Value> {
         let file = Arc::new(File::from(file));
         // Before anything of it is known.
-        let watch = self.watch.file(&file);
+        let watch = self.watch().file(&file);
         let result = look_at(&*file).map(|found| {
             let contents = if is_new && watch != 0 { contents(&file, &found).map(Into::into) } else { None };
             Value::Opened { attributes: attributes(&found, watch), is_watched: watch != 0, contents }
         });
-        let mut handles = lock(&self.handles);
-        if result.is_err() || handles.len() >= MAX_HANDLES || handles.contains_key(&handle) {
-            drop(handles);
-            self.watch.release(file.as_fd());
+        if result.is_err() || !self.cache.handles.add(handle, &file, &self.owner) {
+            self.watch().release(file.as_fd());
             return result.and(Err(Errno::MFILE));
         }
-        self.held.add(&file);
-        handles.insert(handle, file);
+        if self.has_left.load(Ordering::SeqCst) {
+            self.close_one(handle, Watch::release);
+            return Err(Errno::SRCH);
+        }
         result
     }
 
     fn close_one(&self, handle: u64, release: fn(&Watch, BorrowedFd<'_>)) {
         // The watch retains the file before its handle goes, so that it can always be found.
-        self.handle(handle).into_iter().for_each(|file| release(&self.watch, file.as_fd()));
-        let file = lock(&self.handles).remove(&handle);
-        if let Some(file) = file {
-            self.held.remove(&file);
-            if let Ok(id) = id_of(&*file)
-                && self.held.guards.contains(id)
-            {
-                drop(file);
-                // Under the lock: a claim by a new handle comes later.
-                let handles = lock(&self.handles);
-                if !handles.values().any(|other| id_of(&**other).is_ok_and(|other| other == id)) {
-                    self.held.guards.end(Claimant::Connection(self.number), Some(id));
-                }
-            }
-        }
+        self.cache.handles.close(handle, |file| release(self.watch(), file));
     }
 
     /// The inner error says why the guest must not map the file on its node.
@@ -636,25 +688,30 @@ impl Calls {
         let found = look_at(file)?;
         let inode = inode(&found);
         // CRIU has restored a deleted file, which nobody else can reach.
-        if found.stx_nlink == 0 && self.held.has_made(&inode) {
+        if found.stx_nlink == 0 && self.owner.held.has_made(&inode) {
             return Ok(Ok(()));
         }
         // Such a database is made for several processes, and each lock would be a round trip.
         if is_writable && lock(&self.lockers).keys().any(|(_, locked)| *locked == inode) {
             return Ok(Err("the process has record locks on it".into()));
         }
-        Ok(self.held.claim(file, Claimant::Connection(self.number), if is_writable { Excludes::All } else { Excludes::Writers }))
+        Ok(self.owner.held.claim(
+            file,
+            Claimant::Connection(self.owner.number),
+            if is_writable { Excludes::All } else { Excludes::Writers },
+        ))
     }
 
     /// Locks of descriptions and of flock(2) are those of the handle. For each process with record locks another description stands.
     fn lock(&self, handle: u64, asked: Lock, what: fn(Lock) -> What) -> std::result::Result<Done, i32> {
+        self.adopt(handle);
         let file = self.handle(handle).map_err(Errno::raw_os_error)?;
         if matches!(what(asked), What::Lock(_))
             && i32::from(asked.kind) == libc::F_WRLCK
             && let Ok(path) = std::fs::read_link(link(&*file))
             && is_mapped_under_lock(path.as_os_str().as_bytes())
         {
-            self.held.guards.fetch(format!("a write lock on {}", path.display()));
+            self.owner.held.guards.fetch(format!("a write lock on {}", path.display()));
             return Err(libc::EAGAIN);
         }
         let Owner::Process(pid) = asked.owner else { return execute(&file, &what(asked)) };
@@ -678,16 +735,22 @@ impl Calls {
 
 impl Drop for Calls {
     fn drop(&mut self) {
+        if self.is_job() {
+            self.close();
+        }
         self.end_claims();
-        self.held.guards.set_threads(self.number, None);
+        self.owner.held.guards.set_threads(self.owner.number, None);
     }
 }
 
 fn truncate(found: &Found, path: &str, size: u64) -> Result<()> {
-    if let Found::Open(file) = found
-        && rustix::fs::fcntl_getfl(&**file)?.intersects(OFlags::WRONLY | OFlags::RDWR)
-    {
-        return rustix::fs::ftruncate(&**file, size);
+    if let Found::Open(file) = found {
+        if rustix::fs::fcntl_getfl(&**file)?.intersects(OFlags::WRONLY | OFlags::RDWR) {
+            return rustix::fs::ftruncate(&**file, size);
+        }
+        // An open could wait for the recall of a sibling that has the file mapped, and that for the holder's lock on the inode.
+        let size = size.try_into().map_err(|_| Errno::INVAL)?;
+        return nix::unistd::truncate(path, size).map_err(|error| Errno::from_raw_os_error(error as i32));
     }
     rustix::fs::ftruncate(openat(CWD, path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?, size)
 }

@@ -90,7 +90,12 @@ impl Held {
         let claimant = Claimant::Homecoming(self.numbers.fetch_add(1, Ordering::Relaxed));
         let plan = Arc::new(Plan { claimant, descriptors: Mutex::default(), rivals: Mutex::default(), open_twice: Mutex::default() });
         *lock(&self.homecoming) = Arc::downgrade(&plan);
+        self.connections().iter().for_each(|calls| calls.expect_return());
         Ok(Homecoming { held: self.clone(), plan, agent, served: Vec::new() })
+    }
+
+    pub(super) fn is_returning(&self) -> bool {
+        lock(&self.homecoming).strong_count() > 0
     }
 
     /// Decides how the frozen guest's locks change their owner. The error says why they cannot.

@@ -41,6 +41,8 @@ enum Writers {
     /// The file was empty, so that a writer must extend it first, which raises an event.
     OfEmptyFile,
     Absent,
+    /// A search has found none but the guest and its stubs.
+    Unfound,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +129,19 @@ impl Stores {
     pub(super) fn found_none(&mut self, search: Search) {
         if search.opens == self.opens {
             self.clear();
+            self.writers = Writers::Unfound;
         }
+    }
+
+    /// Forgets the result of a search. Returns whether there was one.
+    pub(super) fn doubt_search(&mut self) -> bool {
+        // One that is under way must not count either.
+        self.opens += 1;
+        let was_searched = self.writers == Writers::Unfound;
+        if was_searched {
+            self.writers = Writers::Unknown;
+        }
+        was_searched
     }
 
     /// Whether the file may have changed since the last poll.

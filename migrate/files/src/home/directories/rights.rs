@@ -29,7 +29,7 @@ impl Identity {
 }
 
 /// The users and groups that a process may act as.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Credentials {
     uids: Vec<u32>,
     gids: Vec<u32>,
@@ -37,7 +37,7 @@ struct Credentials {
 }
 
 /// What the processes of a group may do at home.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Rights(Vec<Credentials>);
 
 impl Rights {

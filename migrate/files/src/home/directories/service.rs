@@ -57,6 +57,24 @@ impl Trees {
     /// # Errors
     /// There can be no more threads.
     pub fn open(folders: &[PathBuf], rights: Rights, held: Arc<Held>) -> io::Result<Self> {
+        Self::start(&held.clone(), |threads| Calls::new(folders, rights, held, threads))
+    }
+
+    /// The same for a job of the [environment](crate::environment) that these trees serve. It shares their rights, watch and handles, and has
+    /// threads, locks and claims of its own. Its [`Self::close`] affects no other job.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn join(&self, held: Arc<Held>) -> io::Result<Self> {
+        Self::start(&held.clone(), |threads| self.calls.join(held, threads))
+    }
+
+    /// See [`Step::Adopt`](crate::environment::Step::Adopt).
+    pub fn adopt(&self, handles: &[u64]) {
+        handles.iter().for_each(|handle| self.calls.adopt(*handle));
+    }
+
+    fn start(held: &Held, calls: impl FnOnce(Vec<i32>) -> Calls) -> io::Result<Self> {
         let queue = Arc::new(Queue { jobs: Mutex::new(Some(VecDeque::new())), news: Condvar::new() });
         let (tell, started) = channel();
         for _ in 0..THREADS {
@@ -74,7 +92,7 @@ impl Trees {
         }
         drop(tell);
         let own = started.into_iter().collect::<nix::Result<Vec<i32>>>()?;
-        let calls = Arc::new(Calls::new(folders, rights, held.clone(), own.clone()));
+        let calls = Arc::new(calls(own.clone()));
         let mut connections = lock(&held.connections);
         connections.retain(|calls| calls.strong_count() > 0);
         connections.push(Arc::downgrade(&calls));
@@ -104,15 +122,15 @@ impl Trees {
     /// # Errors
     /// As for [`Originals::watch`].
     pub fn originals(&self, descriptions: &[(u16, BorrowedFd<'_>)]) -> io::Result<Originals> {
-        Originals::join(self.calls.watch.clone(), descriptions)
+        Originals::join(self.calls.watch().clone(), descriptions)
     }
 
     /// Calls `then` when [`Self::push`] has all changes so far. [`Self::call`] sees to that by itself, except for locks.
     pub fn collect(&self, then: impl FnOnce() + Send + 'static) {
-        if !self.calls.watch.has_events() {
+        if !self.calls.watch().has_events() {
             return then();
         }
-        let watch = self.calls.watch.clone();
+        let watch = self.calls.watch().clone();
         self.queue.push(Box::new(move || {
             watch.newest();
             then();
@@ -136,7 +154,7 @@ impl Trees {
 
     /// Whether a known change after this one may outdate what the guest has cached. A further write to the same file does not.
     pub fn has_urgent_news(&self, after: u64) -> bool {
-        self.calls.watch.urgent() > after
+        self.calls.watch().urgent() > after
     }
 
     /// The present state of all that the guest may cache. Never blocks. `None`: only a [`Call::Check`] can tell.

@@ -60,8 +60,6 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 #[derive(Debug)]
 pub(crate) struct Watch {
     events: Option<EventQueues>,
-    /// Threads that make the guest's calls.
-    own: Vec<i32>,
     known: Mutex<Known>,
     /// The [`mounts_version`] that the log includes.
     mounts: AtomicU64,
@@ -71,6 +69,8 @@ pub(crate) struct Watch {
 
 #[derive(Debug, Default)]
 struct Known {
+    /// Threads that make the guest's calls.
+    own: Vec<i32>,
     /// By their [keys](key).
     objects: HashMap<Vec<u8>, Object>,
     /// Closed files that are still watched, with their keys.
@@ -131,10 +131,33 @@ impl Watch {
     pub(crate) fn new(own: Vec<i32>) -> Self {
         Self {
             events: EventQueues::new().inspect_err(fanotify_groups::report_failure).ok(),
-            own,
-            known: Mutex::default(),
+            known: Mutex::new(Known { own, ..Known::default() }),
             mounts: mounts_version().into(),
             _leases: writers::prepare().ok(),
+        }
+    }
+
+    /// These threads make the calls of a further job.
+    pub(super) fn add_threads(&self, threads: &[i32]) {
+        lock(&self.known).own.extend(threads);
+    }
+
+    /// What they change from now on is reported.
+    pub(super) fn remove_threads(&self, threads: &[i32]) {
+        let mut known = lock(&self.known);
+        self.hear(&mut known);
+        known.own.retain(|own| !threads.contains(own));
+    }
+
+    /// A process that the searches for writers have left out may now store through a mapping.
+    pub(super) fn repeat_searches(&self) {
+        let known = &mut *lock(&self.known);
+        for (key, object) in &mut known.objects {
+            if object.stores.doubt_search() {
+                object.reports_writers = false;
+                known.log.add(object.number, b"", false, true);
+                known.polled.insert(key.clone());
+            }
         }
     }
 
@@ -467,7 +490,7 @@ impl Watch {
         {
             for event in reported(&buffer[..count]) {
                 descriptions.iter().for_each(|descriptions| descriptions.note(&event));
-                let is_own = self.own.contains(&event.thread);
+                let is_own = known.own.contains(&event.thread);
                 known.note_links(&event, is_own);
                 if is_own {
                     continue;

@@ -58,6 +58,13 @@ impl Names {
         }
     }
 
+    /// Home's file lacks a write of the guest.
+    pub(in crate::holder::directories) fn discard(&mut self, number: u64) -> BTreeSet<Task> {
+        let mut tasks = BTreeSet::new();
+        self.changed(number, self.applied, true, &mut tasks);
+        tasks
+    }
+
     /// Drops the contents of a small file after its first close, if others are likely to open it next, as compilers do with headers. Without
     /// a deferred close home would have to report that, since they could map it. Returns whether they were dropped.
     pub(in crate::holder::directories) fn drop_if_contended(&mut self, number: u64) -> bool {

@@ -10,6 +10,10 @@ impl Names {
         self.nodes.entry(node).and_modify(|node| node.opens += 1);
     }
 
+    pub(in crate::holder::directories) fn handles(&self, node: u64) -> &[u64] {
+        self.nodes.get(&node).map_or(&[], |node| &node.handles)
+    }
+
     /// The guest has opened a file; the kernel caches it if home reports changes. Returns whether what the kernel has of it is still right.
     pub(in crate::holder::directories) fn open(&mut self, node: u64, handle: u64, is_cached: bool) -> bool {
         let Some(node) = self.nodes.get_mut(&node) else { return false };
@@ -44,8 +48,8 @@ impl Names {
     /// Grants an open before home has answered it, if nothing has happened to the file since this user read it and the kernel still has its
     /// contents. [`Self::confirm_open`] must then follow.
     pub(in crate::holder::directories) fn grant_open(&mut self, number: u64, user: u32, handle: u64) -> bool {
-        let is_known =
-            self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean) && self.keeps_attributes(number);
+        let is_known = self.nodes.get(&number).is_some_and(|node| node.reader == Some(user) && node.is_clean && !node.is_mapped)
+            && self.keeps_attributes(number);
         self.granted.extend(is_known.then_some((handle, self.applied)));
         is_known
     }

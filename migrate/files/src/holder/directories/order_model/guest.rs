@@ -244,7 +244,7 @@ impl Guest {
             match task {
                 Task::Name(_, changed) => self.entries.retain(|name, _| NAMES[*name] != changed),
                 Task::Attributes(node) | Task::Contents(node) | Task::Size(node) => self.drop_attributes(node),
-                Task::Description(..) => {}
+                Task::Description(..) | Task::Trees => {}
             }
         }
         self.barrier.finish(lane);

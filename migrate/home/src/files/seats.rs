@@ -1,4 +1,4 @@
-//! The idle environments of this session on other nodes. Each keeps its file stream, and with it the watch that keeps its cache current.
+//! The idle seats of this session on other nodes. Each keeps its file stream.
 //!
 //! Home names one in the offer of a placed job. If the holder takes it, the stream says so before any question of that job.
 
@@ -12,9 +12,9 @@ use super::served::Served;
 
 /// There is at most one for each job that has ended, and it ends with its stream after some seconds.
 #[derive(Default)]
-pub(crate) struct Environments(RefCell<Vec<Weak<Connected>>>);
+pub(crate) struct Seats(RefCell<Vec<Weak<Connected>>>);
 
-impl Environments {
+impl Seats {
     /// The job on this connection has ended.
     pub(super) fn park(&self, connected: &Rc<Connected>) {
         let mut idle = self.0.borrow_mut();
@@ -29,6 +29,6 @@ impl Environments {
         let connected = idle.remove(place).upgrade()?;
         connected.epoch.set(epoch);
         connected.next_job.set(Rc::downgrade(job));
-        Some(connected.environment)
+        Some(connected.seat)
     }
 }

@@ -1,4 +1,5 @@
-//! The part of a guest's surroundings that can serve several jobs, one after the other: the namespaces, the mounts, and the servers of files.
+//! A *seat* is the part of a guest's surroundings that can serve several jobs, one after the other: the namespaces, the mounts, and the servers of
+//! files.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -30,14 +31,14 @@ const EXIT_LIMIT: Duration = Duration::from_secs(5);
 /// The helper of a split is no child of init, so its exit sends no signal.
 const POLL_MS: u8 = 50;
 
-pub(super) struct Environment {
+pub(super) struct Seat {
     pub(super) control: Control,
     pub(super) sigchld: SignalFd,
     pub(super) files: Files,
     pub(super) fixtures: Fixtures,
 }
 
-/// What an environment has without a job.
+/// What a seat has without a job.
 pub(super) struct Fixtures {
     pids: Vec<i32>,
     /// In the workshop.
@@ -46,8 +47,8 @@ pub(super) struct Fixtures {
     clocks: ClockOffsets,
 }
 
-impl Environment {
-    /// Makes the environment for the first job, and returns the ends of that job's served files. The caller must have one thread.
+impl Seat {
+    /// Makes the seat for the first job, and returns the ends of that job's served files. The caller must have one thread.
     pub(super) fn create(control: UnixStream, home: Home, setup: &mut Setup, trees: Trees, is_home: bool) -> Result<(Self, Replacements)> {
         prepare_namespaces(setup)?;
         let sigchld = watch_children()?;
@@ -84,14 +85,14 @@ impl Environment {
             match (self.control.hear(), site) {
                 (Ok(ToAgent::Site(next)), _) => site = Some(next),
                 (Ok(ToAgent::SetupWithTrees(setup, trees)), Some(site)) => return Ok(Some((site, *setup, trees))),
-                (Ok(_), _) => {}
+                (Ok(other), _) => self.files.note_job(&other),
                 (Err(ProtocolError::Io(error)), _) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
                 (Err(error), _) => return Err(error).context("mosix-shim has disconnected"),
             }
         }
     }
 
-    /// Adapts the environment to that job, and returns the ends of its served files.
+    /// Adapts the seat to that job, and returns the ends of its served files.
     pub(super) fn admit(&mut self, setup: &mut Setup) -> Result<Replacements> {
         let last = std::mem::replace(&mut self.fixtures.clocks, setup.clocks);
         clocks::change(last, setup.clocks).context("cannot set the guest's clocks")?;
