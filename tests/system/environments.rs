@@ -43,3 +43,18 @@ fn lab_a_job_that_opens_the_mapped_file_of_a_sibling_recalls_only_that() {
 fn lab_a_change_by_a_sibling_does_not_overtake_its_signal() {
     run("order");
 }
+
+#[test]
+fn lab_a_name_that_siblings_keep_replacing_is_never_stale() {
+    run("replacing");
+}
+
+#[test]
+fn lab_a_job_does_not_keep_the_file_systems_of_an_ended_sibling_busy() {
+    run("unmounting");
+}
+
+#[test]
+fn lab_a_job_with_a_mapped_file_moves_on_just_after_its_sibling() {
+    run("following");
+}

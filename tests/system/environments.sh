@@ -155,3 +155,57 @@ for number, way in rounds:
     wait $reader
     wait $writer
 }
+
+replacing() {
+    "${user[@]}" touch name
+    for writer in first second; do
+        sibling $writer "step('counted')
+while not os.path.exists('end'): open('$writer', 'w').close(), os.rename('$writer', 'name')"
+    done
+    sibling user_of_name "step('counted')
+for _ in range(500): os.utime('name'), open('name').close(), os.chmod('name', 0o644), open('name', 'a').close()"
+    counted_by_test
+    wait $user_of_name
+    touch end
+    wait $first
+    wait $second
+}
+
+# The witness works on a file system of which it knows only through the cache of its sibling.
+unmounting() {
+    for disk in ended used; do
+        mount --mkdir -t tmpfs -o mode=777 tmpfs $disk
+        "${user[@]}" sh -c "mkdir $disk/dir && seq 100000 >$disk/dir/data && cp /bin/true $disk/dir"
+    done
+    sibling leaving "for disk in ['ended', 'used', 'ended']:
+    open(disk + '/dir/data').read(), os.listdir(disk + '/dir'), os.system(disk + '/dir/true')
+reach('warm'), step('counted')"
+    creates warm
+    sibling witness "os.chdir('used/dir'), reach('$here/entered'), step('$here/end'), open('result', 'w').close()"
+    creates entered
+    counted_by_test
+    wait $leaving
+    await umount ended
+    mv used/dir used/renamed
+    runs_on $witness node2
+    touch end
+    wait $witness
+    [ -e used/renamed/result ]
+    umount --lazy used
+}
+
+# The shim opens the mapped file before the move, which must not count as an open by a stranger.
+following() {
+    "${user[@]}" sh -c 'echo 0 >shared'
+    sibling first "step('end')"
+    sibling mapper "file = open('shared', 'r+'); memory = mmap.mmap(file.fileno(), 1); memory[0:1] = b'1'; reach('mapped'), step('end')"
+    creates mapped
+    counted_by_test
+    move $first node3
+    move $mapper node3
+    runs_on $mapper node3
+    touch end
+    wait $first
+    wait $mapper
+    [ "$(cat shared)" = 1 ]
+}

@@ -55,6 +55,8 @@ pub enum Step {
     Adopt(Vec<u64>),
     /// Nothing of the job is left on the holder.
     Leave,
+    /// The jobs use only the file systems with these device numbers. Home closes what it keeps open on others.
+    KeepOnly(Vec<u64>),
 }
 
 /// From home.

@@ -31,4 +31,5 @@ pub(crate) mod served_locks;
 pub(crate) mod special;
 pub(crate) mod statx;
 pub(crate) mod store;
+mod unused;
 mod writes;

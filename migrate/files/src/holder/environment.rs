@@ -44,6 +44,7 @@ const THREADS: usize = 8;
 pub struct Environment {
     trees: Arc<Guest>,
     mount: Mount,
+    device: u64,
     folders: Vec<String>,
     order: Arc<Order>,
     last_job: AtomicU64,
@@ -94,7 +95,7 @@ impl Environment {
         own.accept_pushes();
         let trees = serve_trees(Job::here(Present::new(own), None), device, (folders.clone(), is_root), hooks, THREADS)?;
         mount.attach(mount_point)?;
-        Ok(Self { trees, mount, folders, order, last_job: AtomicU64::default() })
+        Ok(Self { trees, device: mount.device()?, mount, folders, order, last_job: AtomicU64::default() })
     }
 
     /// Serves the seats whose sockets come by `shim`, until none is left. The caller must then exit.
@@ -133,10 +134,7 @@ impl Environment {
                 // First, because a message to a lost home can block.
                 let _ = tell.send(Event::SeatLeft);
                 if let (Ok(member), Some(job)) = (member, last) {
-                    environment.trees.while_departing(member.namespace, job, || {
-                        environment.remove(job);
-                        std::thread::sleep(GRACE);
-                    });
+                    environment.dismiss(&member, job);
                 }
             };
             if std::thread::Builder::new().name("seat".into()).spawn(serve).is_err() {
@@ -184,6 +182,17 @@ impl Environment {
         own.home.step_then(id, Step::Join(group), move |result| finish(0, result));
         self.trees.refresh_then(move || refreshed(1, Ok(Done::Nothing)));
         job
+    }
+
+    /// A seat has ended with its last `job`. Takes some seconds.
+    fn dismiss(&self, member: &Member, job: JobId) {
+        let is_last = self.trees.while_departing(member.namespace, job, || {
+            self.remove(job);
+            std::thread::sleep(GRACE);
+        });
+        if is_last {
+            self.trees.release_unused_file_systems(self.device);
+        }
     }
 
     fn remove(&self, job: JobId) {

@@ -137,6 +137,13 @@ pub(super) async fn serve(
                 environment.jobs.borrow_mut().remove(&number).into_iter().for_each(|job| job.end());
                 spawn_local(async move { answer(Ok(Done::Nothing), false).await });
             }
+            Step::KeepOnly(devices) => {
+                let own = environment.own.clone();
+                spawn_local(async move {
+                    own.keep_only(devices).await;
+                    answer(Ok(Done::Nothing), false).await;
+                });
+            }
             _ => break,
         }
     }

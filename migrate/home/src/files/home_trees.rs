@@ -314,6 +314,13 @@ impl Connected {
         self.trees.get().into_iter().for_each(|trees| trees.adopt(handles));
     }
 
+    /// See [`Trees::keep_only`].
+    pub(super) async fn keep_only(&self, devices: Vec<u64>) {
+        let Some(trees) = self.trees.get().cloned() else { return };
+        let _ = tokio::task::spawn_blocking(move || trees.keep_only(&devices)).await;
+        self.wake_followers();
+    }
+
     fn stamp(&self) -> Option<Stamp> {
         self.trees.get()?.stamp()
     }

@@ -118,6 +118,11 @@ impl DeferredCloses {
         self.due.split_off(self.due.len() - count)
     }
 
+    /// Whether home has yet to close a revoked handle.
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing > 0 || !self.due.is_empty()
+    }
+
     pub(super) fn closed(&mut self) {
         self.closing -= 1;
     }

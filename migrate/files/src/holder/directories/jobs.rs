@@ -36,10 +36,14 @@ impl Guest {
 
     /// During `leave`, the calls from a PID `namespace` stay those of `job`, so home refuses their effects. Its processes outlive a server that has
     /// crashed until init has noticed that.
-    pub(crate) fn while_departing(&self, namespace: u64, job: JobId, leave: impl FnOnce()) {
+    ///
+    /// Returns whether no other job is leaving.
+    pub(crate) fn while_departing(&self, namespace: u64, job: JobId, leave: impl FnOnce()) -> bool {
         lock(&self.departing).insert(namespace, job);
         leave();
-        lock(&self.departing).remove(&namespace);
+        let mut departing = lock(&self.departing);
+        departing.remove(&namespace);
+        departing.is_empty()
     }
 
     /// The descriptions of a job have changed.
@@ -86,7 +90,7 @@ impl Guest {
     /// The same for open(2). The shim opens a file for the job that has it open, whose claim must not keep it out.
     pub(super) fn opener(&self, request: &Request, node: u64) -> Caller {
         let caller = self.user(request);
-        if caller.job != JobId::NONE || !self.has_siblings() {
+        if caller.job != JobId::NONE || lock(&self.jobs).is_empty() {
             return caller;
         }
         let files = lock(&self.files);

@@ -70,6 +70,12 @@ fn key(mount: u64, inode: u64) -> String {
     format!("file[{mount:x}:{inode:x}]")
 }
 
+/// The nodes of a process's descriptors, mappings and working directory. `device` is that of the served trees.
+pub(super) fn used_nodes(pid: i32, device: u64) -> impl Iterator<Item = u64> {
+    let files = links(pid, device).into_iter().filter_map(|link| identity(Path::new(&link), AtFlags::STATX_DONT_SYNC));
+    files.filter_map(move |(_, (own, node))| (own == device).then_some(node))
+}
+
 fn links(pid: i32, device: u64) -> Vec<String> {
     let (maps, mut inodes) = (procfs::text(pid, "maps").unwrap_or_default(), BTreeSet::new());
     let mapped = procfs::maps(&maps).filter(|mapping| mapping.device() == Some(device) && inodes.insert(mapping.inode()));

@@ -135,6 +135,11 @@ impl Calls {
         self.cache.handles.pass(handle, &self.cache.owner, &self.owner);
     }
 
+    pub(super) fn keep_only(&self, devices: &[u64]) {
+        lock(&self.cache.kept).keep_only(devices);
+        self.watch().keep_only(devices);
+    }
+
     /// The group may soon run at home, where its stubs' files let it store through mappings.
     pub(super) fn expect_return(&self) {
         if self.is_job() {
@@ -292,14 +297,14 @@ impl Calls {
             Call::Remove { entry, is_folder } => {
                 let flags = if is_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
                 let (folder, name) = (self.find(&entry.folder)?, name_of(&entry)?);
-                let gone = at(&folder, name);
+                let gone = self.about_to_unlink(&folder, name);
                 rustix::fs::unlinkat(&folder, name, flags)?;
                 self.let_go(gone);
                 Ok(Value::Nothing)
             }
             Call::Rename { from, to, flags } => {
                 let (old, new) = (self.find(&from.folder)?, self.find(&to.folder)?);
-                let gone = at(&new, name_of(&to)?);
+                let gone = self.about_to_unlink(&new, name_of(&to)?);
                 rustix::fs::renameat_with(old, name_of(&from)?, &new, name_of(&to)?, RenameFlags::from_bits_retain(flags))?;
                 self.let_go(gone);
                 Ok(Value::Nothing)
@@ -450,6 +455,19 @@ impl Calls {
         if is_local(opened) {
             lock(&self.cache.kept).keep(found.inode, found.mode, opened.clone());
         }
+    }
+
+    /// What a name leads to. Another process may be repeating a call on that, and then it must stay reachable. NFS would give it a new name meanwhile.
+    fn about_to_unlink(&self, folder: &impl AsFd, name: &[u8]) -> Option<Inode> {
+        let gone = at(folder, name)?;
+        if lock(&self.cache.kept).expects_retry()
+            && is_local(folder.as_fd())
+            && let Ok(file) = openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+            && look_at(&file).is_ok_and(|found| inode(&found) == gone)
+        {
+            lock(&self.cache.kept).pin_unlinked(gone, Arc::new(file));
+        }
+        Some(gone)
     }
 
     /// A name of this inode has gone.

@@ -24,6 +24,8 @@ pub(super) struct Kept {
     now: u64,
     /// When a call last failed with `ESTALE`, and the inodes that were looked up since.
     stale: Option<(Instant, LookedUp)>,
+    /// Those whose names the guest has removed since.
+    unlinked: LookedUp,
 }
 
 type LookedUp = VecDeque<(Inode, Arc<OwnedFd>)>;
@@ -31,7 +33,7 @@ type Recent = HashMap<Inode, (Arc<OwnedFd>, u64)>;
 
 impl Kept {
     pub(super) fn get(&mut self, inode: &Inode) -> Option<Arc<OwnedFd>> {
-        if let Some((_, fd)) = self.stale.iter().flat_map(|(_, pinned)| pinned).find(|(pinned, _)| pinned == inode) {
+        if let Some((_, fd)) = self.stale.iter().flat_map(|(_, pinned)| pinned).chain(&self.unlinked).find(|(pinned, _)| pinned == inode) {
             return Some(fd.clone());
         }
         self.now += 1;
@@ -67,7 +69,9 @@ impl Kept {
 
     /// Ends that after a while. `has_lost_names`: others have deleted or renamed something.
     pub(super) fn expire(&mut self, has_lost_names: bool, now: Instant) {
-        self.stale.take_if(|(since, _)| now.duration_since(*since) > RETRY);
+        if self.stale.take_if(|(since, _)| now.duration_since(*since) > RETRY).is_some() {
+            self.unlinked.clear();
+        }
         if has_lost_names {
             self.files.clear();
         }
@@ -81,6 +85,21 @@ impl Kept {
     pub(super) fn remove(&mut self, inode: &Inode) {
         self.files.remove(inode);
         self.stale.iter_mut().for_each(|(_, pinned)| pinned.retain(|(other, _)| other != inode));
+    }
+
+    /// Keeps an inode that is about to lose a name for as long as a retry is expected.
+    pub(super) fn pin_unlinked(&mut self, inode: Inode, fd: Arc<OwnedFd>) {
+        if self.expects_retry() {
+            self.unlinked.push_front((inode, fd));
+            self.unlinked.truncate(MAX_PINNED);
+        }
+    }
+
+    /// Closes the descriptors on other devices.
+    pub(super) fn keep_only(&mut self, devices: &[u64]) {
+        for recent in [&mut self.files, &mut self.folders, &mut self.others] {
+            recent.retain(|inode, _| devices.contains(&inode.device));
+        }
     }
 
     /// Each with its device.

@@ -74,6 +74,11 @@ impl Trees {
         handles.iter().for_each(|handle| self.calls.adopt(*handle));
     }
 
+    /// See [`Step::KeepOnly`](crate::environment::Step::KeepOnly). May wait for a disk.
+    pub fn keep_only(&self, devices: &[u64]) {
+        self.calls.keep_only(devices);
+    }
+
     fn start(held: &Held, calls: impl FnOnce(Vec<i32>) -> Calls) -> io::Result<Self> {
         let queue = Arc::new(Queue { jobs: Mutex::new(Some(VecDeque::new())), news: Condvar::new() });
         let (tell, started) = channel();

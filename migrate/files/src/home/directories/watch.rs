@@ -360,6 +360,14 @@ impl Watch {
         }
     }
 
+    /// Retires the closed files on other devices.
+    pub(super) fn keep_only(&self, devices: &[u64]) {
+        let known = &mut *lock(&self.known);
+        for inode in known.retained.inodes().into_iter().filter(|inode| !devices.contains(&inode.device)) {
+            known.retained.take(&inode).into_iter().for_each(|file| self.retire(known, inode, file));
+        }
+    }
+
     /// The guest has gone.
     pub(super) fn close(&self) {
         lock(&self.known).retained = Retained::default();

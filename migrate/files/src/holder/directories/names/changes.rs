@@ -189,6 +189,18 @@ impl Names {
         self.doubted.truncate(MAX_DOUBTED);
     }
 
+    /// Returns home's devices of the `used` nodes. Home is to close what it keeps on others, and must find that again at its next lookup.
+    pub(in crate::holder::directories) fn release_other_devices(&mut self, used: &[u64]) -> BTreeSet<u64> {
+        let devices: BTreeSet<u64> = used.iter().filter_map(|node| Some(self.nodes.get(node)?.inode.device)).collect();
+        let unused: Vec<(Inode, u64)> =
+            self.numbers.iter().filter(|(inode, _)| !devices.contains(&inode.device)).map(|(inode, node)| (*inode, *node)).collect();
+        for (inode, node) in unused {
+            self.deferred.revoke(node);
+            self.doubt(&inode);
+        }
+        devices
+    }
+
     /// Home has opened a file, and found these attributes. It reports neither writes through mappings, nor those by a new name of a file that was never open.
     pub(in crate::holder::directories) fn compare(&mut self, number: u64, found: &Attributes) {
         let Some(node) = self.nodes.get_mut(&number) else { return };
