@@ -168,21 +168,32 @@ fn lab_a_child_stays_if_it_opens_a_socket_during_its_split() {
     bed.assert_nothing_left();
 }
 
+/// A write is queued only while home's last report of free space holds. If the disk has taken longer to fill, the write fails at once.
 const FULL_DISK: &str = r#"
 def work():
     until("write")
-    assert os.write(fd := opened("small/result"), bytes(8192)) == 8192
+    while True:
+        os.write(fd := opened("small/result"), bytes(4096)), os.fsync(fd), os.mkdir("fill")
+        while os.path.exists("fill"): time.sleep(0.01)
+        try:
+            assert os.write(fd, bytes(8192)) == 8192
+            break
+        except OSError: os.close(fd), os.unlink("small/filler"), os.unlink("small/result"), time.sleep(1)
     step("written")
     try: os.close(fd)
     except OSError as error: os._exit(error.errno)
 assert (status := os.waitpid(child(work), 0)[1] >> 8) == 28, status
 "#;
 
+const FILLER: &str =
+    "cd /srv/job; until [ -e written ]; do if [ -e fill ]; then cat /dev/zero >small/filler; rmdir fill; fi; sleep 0.01; done";
+
 #[test]
 fn lab_a_move_does_not_hide_a_failed_write() {
     let Some(bed) = Bed::boot("hidden", 3, false) else { return };
     let job = separate(&bed);
-    crate::home_trees::run(&bed, 0, "mkdir /srv/job/small && mount -t tmpfs -o size=4k tmpfs /srv/job/small");
+    crate::home_trees::run(&bed, 0, "mkdir /srv/job/small && mount -t tmpfs -o size=17m tmpfs /srv/job/small");
+    let mut filler = bed.start(bed.script("filler", FILLER, &[]));
     let (tree, child) = tree_away(&bed, FULL_DISK);
     fs::write(job.join("write"), "").unwrap();
     tree.reaches("written");
@@ -191,4 +202,5 @@ fn lab_a_move_does_not_hide_a_failed_write() {
     }
     fs::write(job.join("written"), "").unwrap();
     tree.succeeds();
+    assert!(crate::bed::status(&mut filler).success());
 }
