@@ -93,7 +93,9 @@ fn lab_guests_outlive_a_firewall_that_forgets_their_connections() {
         r#"ss -Htn state established dport = :{PORT} | while read -r _ _ own _; do echo "$own"; ip rule add ipproto tcp sport "${{own##*:}}" blackhole; done"#
     );
     for round in 1..=2 {
-        assert!((0..2).all(|node| !run(&bed, node, &forget).is_empty()));
+        // Home opens the connection that the guests share, and their holder may have opened none.
+        let [at_home, _] = [0, 1].map(|node| run(&bed, node, &forget));
+        assert!(!at_home.is_empty());
         check(round);
         counter.assert_one_at(&bed, "node2");
     }

@@ -55,6 +55,7 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     spawn_local(port::serve_passed(host.clone(), passed));
     spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
+    spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     // The parent may have exited.
     let _ = parent.write_all(READY).await;
     let offered = host.clone();
