@@ -113,13 +113,15 @@ mod tests {
 
     use super::*;
 
-    /// Takes a lock and prints its descriptor. After SIGUSR1 it takes and releases a second lock in a tight loop.
+    /// Takes a lock and prints its descriptor. After SIGUSR1 it locks one byte after the other in a tight loop. It releases each byte only
+    /// when it has the next, so a poll finds a change wherever it interrupts the loop.
     const LOCKS: &str = r#"
 use Fcntl; $| = 1; my $busy = 0; $SIG{USR1} = sub { $busy = 1 };
 open(my $file, '+>', $ARGV[0]) or die;
 my $lock = sub { fcntl($file, F_SETLK, pack('s s x4 q q i x4', $_[0], 0, $_[1], 1, 0)) or die };
 $lock->(F_WRLCK, 0); print fileno($file), "\n";
-while (1) { if ($busy) { $lock->(F_WRLCK, 1); $lock->(F_UNLCK, 1) } }
+my $byte = 1;
+while (1) { if ($busy) { $lock->(F_WRLCK, $byte + 1); $lock->(F_UNLCK, $byte++) } }
 "#;
 
     #[test]
