@@ -71,6 +71,17 @@ fn lab_a_file_that_was_locked_at_the_move_stays_one_file() {
 }
 
 #[test]
+fn lab_a_refused_conversion_of_a_flock_leaves_no_lock() {
+    assert_same(
+        "conversion",
+        &[
+            "2 move node2, 2 open l locked rw, 1 open l locked rw, 1 flock l shared, 2 flock l shared, 2 setlk l exclusive 0 0",
+            "2 flock l exclusive, 1 flock l exclusive, 2 move node1, 1 setlk l shared 5 0, 2 tell l, 1 close l, 2 close l",
+        ],
+    );
+}
+
+#[test]
 fn lab_an_append_moves_the_position_to_the_end() {
     assert_same(
         "appends",

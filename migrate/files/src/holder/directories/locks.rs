@@ -60,6 +60,9 @@ impl Guest {
                 let done = match result {
                     Ok(done) => done,
                     Err(error) => {
+                        if is_lost_in_conversion(&asked, error) {
+                            guest.note(user.job, node, handle, &Lock { kind: libc::F_UNLCK as i16, ..asked });
+                        }
                         drop(ticket);
                         return then(Err(Errno::from_i32(error)));
                     }
@@ -164,6 +167,11 @@ impl Coherence for TreeFile {
         self.guest.job(self.job).finish_outputs();
         wait_for(|done| self.guest.flush_then(self.job, done));
     }
+}
+
+/// flock(2) removes the old lock before it looks for conflicts. A wait fails only after such a conflict.
+fn is_lost_in_conversion(asked: &Lock, error: i32) -> bool {
+    asked.owner == Owner::Flock && [libc::EAGAIN, libc::EINTR, libc::ENOLCK].contains(&error)
 }
 
 fn is_release(lock: &Lock) -> bool {
