@@ -15,10 +15,13 @@ pub(crate) fn servers(bed: &Bed, node: usize) -> Vec<i32> {
 }
 
 fn run(name: &str) {
-    let Some(bed) = Bed::boot(name, 3, false) else { return };
-    let scenario = Scenario::start(&bed, name, include_str!("environments.sh"), &[name]);
+    Bed::boot(name, 3, false).into_iter().for_each(|bed| run_in(&bed, name));
+}
+
+fn run_in(bed: &Bed, name: &str) {
+    let scenario = Scenario::start(bed, name, include_str!("environments.sh"), &[name]);
     scenario.await_file("together");
-    assert_eq!((bed.guest_shims(1).len(), servers(&bed, 1).len()), (1, 1));
+    assert_eq!((bed.guest_shims(1).len(), servers(bed, 1).len()), (1, 1));
     scenario.create("counted");
     scenario.finish();
     bed.assert_nothing_left();
@@ -57,4 +60,13 @@ fn lab_a_job_does_not_keep_the_file_systems_of_an_ended_sibling_busy() {
 #[test]
 fn lab_a_job_with_a_mapped_file_moves_on_just_after_its_sibling() {
     run("following");
+}
+
+#[test]
+fn lab_a_job_joins_a_sibling_whose_stub_has_got_overlays() {
+    let Some(bed) = Bed::boot("overlays", 3, false) else { return };
+    if !bed.counters(0).probe.starts_with("bpf") {
+        return println!("skipped: overlays need BPF");
+    }
+    run_in(&bed, "overlays");
 }

@@ -209,3 +209,15 @@ following() {
     wait $mapper
     [ "$(cat shared)" = 1 ]
 }
+
+# For the first overlay on a stub, `mosixd` mounts two file systems at home.
+overlays() {
+    sibling busy "while time.process_time() < 1 and not os.path.exists('end'): pass
+step('end')"
+    await grep -q " /proc/$busy/stat " /proc/self/mountinfo
+    sibling later "step('end')"
+    counted_by_test
+    touch end
+    wait $busy
+    wait $later
+}

@@ -23,6 +23,7 @@ pub struct MountEntry<'a> {
     pub options: &'a str,
     /// The file system type, such as `ext4` or `fuse.sshfs`.
     pub kind: &'a str,
+    source: &'a str,
     /// Options of the file system, separated by commas.
     pub super_options: &'a str,
 }
@@ -41,6 +42,9 @@ pub fn mounts(text: &str) -> impl DoubleEndedIterator<Item = MountEntry<'_>> {
 }
 
 impl<'a> MountEntry<'a> {
+    /// The source of the mounts [for overlays](Self::is_for_overlays).
+    pub const OVERLAY_SOURCE: &'static str = "mosix";
+
     /// Parses a line.
     #[must_use]
     pub fn parse(line: &'a str) -> Option<Self> {
@@ -51,7 +55,23 @@ impl<'a> MountEntry<'a> {
         let (root, mount_point, options) = (fields.next()?, fields.next()?, fields.next()?);
         // The number of optional fields varies.
         fields.find(|field| *field == "-")?;
-        Some(Self { id, parent, device, root, mount_point, options, kind: fields.next()?, super_options: fields.nth(1)? })
+        Some(Self {
+            id,
+            parent,
+            device,
+            root,
+            mount_point,
+            options,
+            kind: fields.next()?,
+            source: fields.next()?,
+            super_options: fields.next()?,
+        })
+    }
+
+    /// Whether this is an overlay that `mosixd` has put on a stub's file in `/proc`, or one of the two file systems that it needs for them.
+    #[must_use]
+    pub fn is_for_overlays(&self) -> bool {
+        self.source == Self::OVERLAY_SOURCE && ["bpf", "proc"].contains(&self.kind)
     }
 
     /// The directory of the file system that is mounted.

@@ -15,7 +15,7 @@ use mosix_sys::procfs;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// By which overlays are known in the mount table.
-const SOURCE: &str = "mosix";
+const SOURCE: &str = procfs::MountEntry::OVERLAY_SOURCE;
 const FILE_SYSTEMS: [&str; 2] = ["bpf", "proc"];
 
 pub(super) struct Mounts {

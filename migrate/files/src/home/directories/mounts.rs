@@ -37,9 +37,9 @@ struct History {
 impl History {
     fn update(&mut self, table: &str) {
         let lines = table.lines().map(String::from).collect();
-        let points = self.lines.symmetric_difference(&lines).filter_map(|line| Some(MountEntry::parse(line)?.mount_point()));
-        // The overlays there come and go with stubs.
-        for point in points.filter(|point| !point.starts_with("/proc")) {
+        let changed = self.lines.symmetric_difference(&lines).filter_map(|line| MountEntry::parse(line));
+        // Overlays come and go with stubs, and no guest is served home's `/proc`.
+        for point in changed.filter(|one| !one.is_for_overlays()).map(|one| one.mount_point()).filter(|point| !point.starts_with("/proc")) {
             self.changed.push_front(point);
             self.version += 1;
         }
@@ -84,6 +84,15 @@ fn cached_inode(path: &Path) -> Result<Inode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_file_systems_for_overlays_are_no_change() {
+        let mut history = History::default();
+        history.update("7 1 0:9 / /run/mosix/overlays/bpf rw - bpf mosix rw\n8 1 0:8 / /run/mosix/overlays/proc rw - proc mosix rw\n");
+        assert_eq!(history.version, 0);
+        history.update("9 1 0:7 / /mnt rw - tmpfs mosix rw\n");
+        assert_eq!(history.version, 1);
+    }
 
     #[test]
     fn the_last_changes_outside_proc_are_known() {
