@@ -38,6 +38,7 @@ mod signal_frame;
 pub mod sock_diag;
 mod stop_signal;
 pub mod sys;
+pub mod time_slice;
 pub mod tracee;
 pub mod user;
 pub mod userfaultfd;

@@ -127,8 +127,10 @@ fn start(args: &Arguments) -> Result<()> {
             None => mosix_paging::lender::run(config, identity),
         };
     }
+    mosix_sys::time_slice::shorten_own();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .on_thread_start(mosix_sys::time_slice::shorten_own)
         .max_blocking_threads(MAX_THREADS)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         // With a `LocalSet` each event would cost two more system calls.

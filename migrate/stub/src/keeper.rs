@@ -21,6 +21,7 @@ use crate::strip::reset_action;
 use crate::stub_image;
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::sys::{self, End, SigInfo, Stop};
+use mosix_sys::time_slice;
 use mosix_sys::tracee::{self, Failure, Injector};
 
 /// Time in which one order for one stub must be done; it normally takes some 100 us.
@@ -159,6 +160,7 @@ impl Keeper {
         let mut made = Vec::new();
         let deadline = Instant::now() + ADOPT_LIMIT;
         let known = |pid: i32| self.stubs.contains_key(&pid);
+        pids.iter().copied().for_each(time_slice::shorten);
         let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), kept, &known, deadline, &mut made);
         let mut members: HashMap<i32, Member> = members.into_iter().map(|member| (member.pid, member)).collect();
         for new in made {
@@ -166,6 +168,7 @@ impl Keeper {
                 self.add(member, new);
             }
         }
+        members.into_keys().for_each(time_slice::restore);
         result
     }
 

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use mosix_sys::procfs;
 use mosix_sys::sys::{self, End};
 use mosix_sys::tracee::{self, Failure, Injector};
+use mosix_sys::{procfs, time_slice};
 
 use crate::birth::{Birth, Newborn};
 use crate::error::StubError;
@@ -29,6 +29,8 @@ impl Lender<'_> {
     /// Holds a stub, with all signals blocked, until [`Self::give_back`] or [`Self::forget`].
     pub fn take(&mut self, pid: i32, deadline: Instant) -> Result<Injector, StubError> {
         self.0.hold(pid, deadline)?;
+        // It may become its process again.
+        time_slice::restore(pid);
         let prepare = || {
             // A killed thread that stopped at its exit would hide the exit of its leader.
             let seccomp = if procfs::status(pid)?.seccomp { sys::SUSPEND_SECCOMP } else { 0 };
@@ -77,6 +79,7 @@ impl Lender<'_> {
 
     fn resume(&mut self, pid: i32) {
         go_on(pid, sys::set_blocked(pid, 0));
+        time_slice::shorten(pid);
         self.0.killed.trace_exit(pid);
         if !self.is_stopped(pid) {
             go_on(pid, sys::resume(pid, 0));

@@ -64,6 +64,7 @@ impl Watcher {
         let (tell_tid, tid) = sync_channel(1);
         let thread = std::thread::Builder::new().name("deputy-watcher".into()).spawn(move || {
             sys::only_accept(waker);
+            mosix_sys::time_slice::shorten_own();
             match Killed::new(limit, waker) {
                 Ok(killed) => {
                     let _ = tell_tid.send(Ok(sys::own_tid()));

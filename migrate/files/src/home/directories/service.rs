@@ -85,6 +85,7 @@ impl Trees {
         for _ in 0..THREADS {
             let (queue, tell) = (queue.clone(), tell.clone());
             thread::Builder::new().name("trees".into()).spawn(move || {
+                mosix_sys::time_slice::shorten_own();
                 // A umask of its own.
                 let result = unshare(CloneFlags::CLONE_FS);
                 let is_ready = result.is_ok();
