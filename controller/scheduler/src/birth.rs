@@ -63,6 +63,8 @@ pub(crate) async fn query(scheduler: &Scheduler, member: NodeId) -> Result<(Reco
     let asked = Instant::now();
     frame::write_frame(&mut stream, &Opening::Record).await?;
     let record = tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
-    scheduler.peers.trips.borrow_mut().note(member, asked.elapsed(), Instant::now());
+    let mut trips = scheduler.peers.trips.borrow_mut();
+    trips.note(member, asked.elapsed(), Instant::now());
+    stream.get_ref().0.shortest_round_trip().into_iter().for_each(|trip| trips.note_network(trip));
     Ok((record, stream))
 }

@@ -43,6 +43,11 @@ impl RoundTrips {
         }
         known.last_s.push_back(trip.as_secs_f64());
         known.at = now;
+        self.note_network(trip);
+    }
+
+    /// Records an upper bound for the time of the network. Queries are rare, and all may have met a busy CPU.
+    pub(crate) fn note_network(&mut self, trip: Duration) {
         self.shortest = Some(self.shortest.unwrap_or(trip).min(trip));
     }
 

@@ -103,6 +103,11 @@ impl Transport {
         self.owner.0.lock().begin_bulk();
     }
 
+    /// The shortest round trip that the kernel has measured on this connection. It does not include any wait for a CPU.
+    pub fn shortest_round_trip(&self) -> Option<Duration> {
+        sys::flow(self.registered.get_ref()).ok().map(|flow| flow.round_trip).filter(|trip| !trip.is_zero())
+    }
+
     pub(crate) fn into_blocking(self, patience: Duration) -> Blocking {
         Blocking { owner: self.owner, patience }
     }
