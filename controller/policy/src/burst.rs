@@ -4,8 +4,13 @@
 
 use mosix_model::{Affinity, Figures, NodeId, Params, time_per_work};
 
-/// Work of both nodes for placing one job, in seconds of a reference CPU (`pvm-bench burst`).
+/// Work of both nodes for placing one job with CRIU, in seconds of a reference CPU (`pvm-bench burst`).
 pub const PLACEMENT_WORK_S: f64 = 0.14;
+/// The same for executing it at the destination.
+const EXECUTION_WORK_S: f64 = 0.04;
+/// The first placements also start shims, connections and environments. Jobs that gain only by being executed there stay until their siblings
+/// have done this much work at home, so a small burst of them never pays for that.
+const SET_UP_WORK_S: f64 = 0.8;
 /// The same for one call to home.
 pub const SERVED_CALL_WORK_S: f64 = 100e-6;
 /// Pause between two rounds of decisions. It bounds the wake-ups that a loop of short programs causes.
@@ -40,6 +45,16 @@ pub fn max_leaving(cpus: u16) -> u16 {
     cpus.clamp(3, 16)
 }
 
+/// How a job would reach its destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Way {
+    /// It has begun to run, so CRIU moves it.
+    Moved,
+    /// It is held before its first instruction, and the destination executes it.
+    Executed,
+}
+
 /// What a job has used at home. Times are seconds of a reference CPU.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
@@ -52,13 +67,13 @@ pub struct Usage {
 }
 
 impl Usage {
-    fn overhead_s(&self) -> f64 {
-        PLACEMENT_WORK_S + self.remote_io_s
+    fn overhead_s(&self, way: Way) -> f64 {
+        self.remote_io_s + if way == Way::Executed { EXECUTION_WORK_S } else { PLACEMENT_WORK_S }
     }
 
     /// A job that would mostly wait for home stays, even if home would be relieved.
-    fn gains(&self, min_gain: f64) -> bool {
-        self.work_s > self.remote_io_s && self.work_s >= min_gain * HOME_SHARE * self.overhead_s()
+    fn gains(&self, way: Way, min_gain: f64) -> bool {
+        self.work_s > self.remote_io_s && self.work_s >= min_gain * HOME_SHARE * self.overhead_s(way)
     }
 
     /// Makes this the mean of `count` jobs, of which `other` is the last. For memory the peak counts, and fades.
@@ -79,6 +94,8 @@ pub struct Siblings {
     ended_away: u32,
     /// Jobs that have ended at home since the last one that was placed.
     ended_in_a_row: u32,
+    /// The work of all jobs that have ended at home.
+    work_at_home_s: f64,
 }
 
 /// What to expect of the next job.
@@ -97,7 +114,18 @@ impl Siblings {
     pub fn ended_at_home(&mut self, usage: Usage) {
         self.ended = (self.ended + 1).min(MEMORY);
         self.ended_in_a_row = self.ended_in_a_row.saturating_add(1);
+        self.work_at_home_s += usage.work_s;
         self.mean.add(usage, self.ended);
+    }
+
+    /// A new wave of jobs has begun after a pause, as in the next directory of a build. It may turn a close call again.
+    pub fn begin_wave(&mut self) {
+        self.ended_in_a_row = 0;
+    }
+
+    /// Whether enough jobs have ended at home for their mean to count.
+    pub fn are_known(&self) -> bool {
+        self.ended as usize >= MIN_SURPLUS
     }
 
     /// A job that ran at home has moved. Its usage is a lower bound, so it counts only if it raises the mean.
@@ -116,15 +144,21 @@ impl Siblings {
 
     /// Whether several jobs have ended at home, on average before this much work.
     pub fn end_before(&self, work_s: f64) -> bool {
-        self.ended as usize >= MIN_SURPLUS && self.mean.work_s < work_s
+        self.are_known() && self.mean.work_s < work_s
+    }
+
+    /// See [`Self::forecast_for`], with [`Way::Moved`].
+    pub fn forecast(&self, running: impl IntoIterator<Item = Usage>) -> Forecast {
+        self.forecast_for(Way::Moved, running)
     }
 
     /// `running` are the jobs at home. Their usage is a lower bound, so it counts only where it raises the mean.
     ///
     /// [`Forecast::Stays`] needs clear evidence: it starts all waiting jobs at home, where they end late and so correct a mistake late.
-    pub fn forecast(&self, running: impl IntoIterator<Item = Usage>) -> Forecast {
-        let (mut mean, mut count) = (self.mean, self.ended);
+    pub fn forecast_for(&self, way: Way, running: impl IntoIterator<Item = Usage>) -> Forecast {
+        let (mut mean, mut count, mut work_s) = (self.mean, self.ended, self.work_at_home_s);
         for usage in running {
+            work_s += usage.work_s;
             if usage.work_s > mean.work_s {
                 count += 1;
                 mean.add(usage, count);
@@ -133,10 +167,12 @@ impl Siblings {
         }
         mean.remote_io_s = mean.remote_io_s.max(self.served_s);
         // Holding a job costs a few ms, so the doubt must end.
-        let is_close = self.ended_in_a_row < MEMORY && Usage { work_s: CLOSE_CALL * mean.work_s, ..mean }.gains(MIN_GAIN);
-        if mean.gains(if self.ended_away > 0 { MIN_PROVEN_GAIN } else { MIN_GAIN }) {
+        let is_close = self.ended_in_a_row < MEMORY && Usage { work_s: CLOSE_CALL * mean.work_s, ..mean }.gains(way, MIN_GAIN);
+        let min_gain = if self.ended_away > 0 { MIN_PROVEN_GAIN } else { MIN_GAIN };
+        let is_worth_set_up = self.ended_away > 0 || work_s >= SET_UP_WORK_S;
+        if mean.gains(if is_worth_set_up { way } else { Way::Moved }, min_gain) {
             Forecast::Gains(mean)
-        } else if (self.ended as usize) < MIN_SURPLUS || is_close {
+        } else if !self.are_known() || is_close || mean.gains(way, min_gain) {
             Forecast::Unknown
         } else {
             Forecast::Stays
@@ -181,12 +217,17 @@ pub enum Dispatch {
     Leave(NodeId),
 }
 
-/// Decides about the oldest waiting job. The figures of `home` do not count the waiting jobs.
+/// See [`dispatch_for`], with [`Way::Moved`].
 pub fn dispatch(params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[Target]) -> Dispatch {
+    dispatch_for(Way::Moved, params, job, home, targets)
+}
+
+/// Decides about the oldest waiting job. The figures of `home` do not count the waiting jobs.
+pub fn dispatch_for(way: Way, params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[Target]) -> Dispatch {
     let (usage, kappa, limit_s) = match job.forecast {
         Forecast::Stays => return Dispatch::Run,
         Forecast::Unknown => (Usage::default(), job.kappa, MAX_WAIT_S),
-        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s() / usage.work_s, MAX_WAIT_S + MAX_QUEUE_S),
+        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s(way) / usage.work_s, MAX_WAIT_S + MAX_QUEUE_S),
     };
     if home.has_free_cpu() || job.age_s >= limit_s {
         return Dispatch::Run;
@@ -261,6 +302,29 @@ mod tests {
             assert_eq!(siblings.forecast([]), Forecast::Stays);
             siblings.ended_away(0.0);
         }
+    }
+
+    #[test]
+    fn short_jobs_are_executed_elsewhere_once_they_have_done_more_work_than_the_set_up() {
+        let (mut siblings, usage) = (Siblings::default(), Usage { work_s: 0.025, ..LONG });
+        let forecasts = |siblings: &Siblings| [Way::Moved, Way::Executed].map(|way| siblings.forecast_for(way, []));
+        (0..20).for_each(|_| siblings.ended_at_home(usage));
+        assert_eq!(forecasts(&siblings), [Forecast::Stays, Forecast::Unknown]);
+        (0..15).for_each(|_| siblings.ended_at_home(usage));
+        assert_eq!(forecasts(&siblings), [Forecast::Stays, Forecast::Gains(usage)]);
+        (0..100).for_each(|_| siblings.ended_at_home(Usage { work_s: 0.01, ..LONG }));
+        assert_eq!(forecasts(&siblings), [Forecast::Stays; 2]);
+        siblings.begin_wave();
+        assert_eq!(forecasts(&siblings), [Forecast::Stays, Forecast::Unknown]);
+    }
+
+    #[test]
+    fn a_short_job_joins_a_busy_node_only_if_it_is_executed_there() {
+        let any = Affinity::default();
+        let short = Waiting { forecast: Forecast::Gains(Usage { work_s: 0.1, ..LONG }), ..job(&any) };
+        let targets = [Target { figures: node(1, 1), is_busy: false }];
+        let decisions = [Way::Moved, Way::Executed].map(|way| dispatch_for(way, &Params::default(), &short, &node(0, 1), &targets));
+        assert_eq!(decisions, [Dispatch::Run, Dispatch::Leave(NodeId(1))]);
     }
 
     #[test]

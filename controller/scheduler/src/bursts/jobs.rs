@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use mosix_policy::burst::{Forecast, PLACEMENT_WORK_S, Siblings, Usage, is_burst};
+use mosix_policy::burst::{Forecast, PLACEMENT_WORK_S, Siblings, Usage, Way, is_burst};
 use mosix_policy::{Figures, NodeId};
 use mosix_probe::Comm;
 
@@ -16,6 +16,10 @@ const MAX_BURSTS: usize = 256;
 const BURST_LIFETIME: Duration = Duration::from_secs(5);
 /// A gate stays open for this long after its burst was large. A build has such pauses between its waves of jobs.
 const GATE_LINGER: Duration = Duration::from_secs(5);
+/// A burst that is large again after this time begins a new wave.
+const WAVE_PAUSE: Duration = Duration::from_secs(1);
+/// Time in which the release of a hold has usually ended.
+const RELEASE_TIME: Duration = Duration::from_millis(50);
 /// A job that is found asleep this many times in a row wants no CPU.
 const ASLEEP_LOOKS: u8 = 3;
 /// So little work does not show how a job's time is divided between itself and the kernel.
@@ -71,6 +75,8 @@ pub(super) struct Job {
     pub(super) served_s: f64,
     /// It will start the real job as its child, and has that one's kind.
     pub(super) is_driver: bool,
+    /// A gate has held it before its first instruction.
+    pub(super) is_caught: bool,
     /// An attempt to place it has failed.
     pub(super) has_failed: bool,
 }
@@ -99,6 +105,8 @@ pub(super) struct Burst {
     pub(super) last_large: Option<Instant>,
     /// Jobs that have left.
     pub(super) placed: u64,
+    /// The last job that a gate had caught could not be executed at its destination.
+    pub(super) needs_criu: bool,
     /// A job could not leave, so its siblings stay until this time.
     pub(super) barred_until: Option<Instant>,
     pub(super) failures: u32,
@@ -116,6 +124,10 @@ pub(super) struct Burst {
 impl Burst {
     fn was_large(&self, now: Instant) -> bool {
         self.last_large.is_some_and(|at| now < at + GATE_LINGER)
+    }
+
+    fn way_of_caught(&self) -> Way {
+        if self.needs_criu { Way::Moved } else { Way::Executed }
     }
 
     /// The share of a job's reads and writes that becomes calls to home. The caches of its environment answer the others.
@@ -162,6 +174,7 @@ impl Jobs {
                 calls: 0.0,
                 served_s: 0.0,
                 is_driver: false,
+                is_caught: false,
                 has_failed: false,
             };
             self.all.insert(pid, job);
@@ -201,10 +214,12 @@ impl Jobs {
 
     /// Whether the new jobs of a burst should be held before their first instruction.
     pub(super) fn wants_gate(&self, kind: &Kind, now: Instant) -> bool {
-        self.bursts.get(kind).filter(|burst| burst.was_large(now)).is_some_and(|burst| match self.forecast(kind, now) {
-            Forecast::Gains(_) => true,
-            Forecast::Unknown => burst.placed > 0,
-            Forecast::Stays => false,
+        self.bursts.get(kind).filter(|burst| burst.was_large(now)).is_some_and(|burst| {
+            match self.forecast_for(burst.way_of_caught(), kind, now) {
+                Forecast::Gains(_) => true,
+                Forecast::Unknown => burst.placed > 0 || burst.siblings.are_known(),
+                Forecast::Stays => false,
+            }
         })
     }
 
@@ -248,6 +263,9 @@ impl Jobs {
                 if burst.is_large && burst.last_large.is_none() && burst.siblings.forecast([]) == Forecast::Stays {
                     burst.siblings = Siblings::default();
                 }
+                if burst.is_large && burst.last_large.is_some_and(|at| now >= at + WAVE_PAUSE) {
+                    burst.siblings.begin_wave();
+                }
                 burst.last_large = burst.is_large.then_some(now).or(burst.last_large);
             }
         }
@@ -257,9 +275,20 @@ impl Jobs {
         self.all.iter().filter(move |(_, job)| job.state == State::Home && !job.is_driver && job.kind.as_ref() == Some(kind))
     }
 
-    pub(super) fn forecast(&self, kind: &Kind, now: Instant) -> Forecast {
+    /// The sibling at home that shows best what the jobs do. One that has just started or been released may still be traced by its gate or hold.
+    pub(super) fn most_advanced(&self, kind: &Kind, now: Instant) -> Option<i32> {
+        let untraced = self.at_home(kind).filter(|(_, job)| job.total_s > 0.0 && now >= job.since + RELEASE_TIME);
+        untraced.max_by(|(_, a), (_, b)| a.total_s.total_cmp(&b.total_s)).map(|(pid, _)| *pid)
+    }
+
+    /// How this job would leave.
+    pub(super) fn way_of(&self, job: &Job) -> Way {
+        job.kind.as_ref().and_then(|kind| self.bursts.get(kind)).filter(|_| job.is_caught).map_or(Way::Moved, Burst::way_of_caught)
+    }
+
+    pub(super) fn forecast_for(&self, way: Way, kind: &Kind, now: Instant) -> Forecast {
         let burst = self.bursts.get(kind).filter(|burst| burst.barred_until.is_none_or(|until| now >= until));
-        burst.map_or(Forecast::Stays, |burst| burst.siblings.forecast(self.at_home(kind).map(|(_, job)| job.usage)))
+        burst.map_or(Forecast::Stays, |burst| burst.siblings.forecast_for(way, self.at_home(kind).map(|(_, job)| job.usage)))
     }
 
     /// Whether there are large bursts, and the jobs of each end before this much work.
@@ -270,8 +299,12 @@ impl Jobs {
 
     /// Whether all undecided jobs are held until a CPU becomes free.
     pub(super) fn only_waits_for_exits(&self, now: Instant) -> bool {
+        let is_unknown = |kind: &Kind, way: Way| {
+            self.all.values().any(|job| job.state == State::Held && job.kind.as_ref() == Some(kind) && self.way_of(job) == way)
+                && self.forecast_for(way, kind, now) == Forecast::Unknown
+        };
         self.count(|job| matches!(job.state, State::New | State::Stopping | State::Leaving(_))) == 0
-            && self.bursts.iter().all(|(kind, burst)| !burst.is_large || self.forecast(kind, now) != Forecast::Unknown)
+            && !self.bursts.iter().any(|(kind, burst)| burst.is_large && (is_unknown(kind, Way::Moved) || is_unknown(kind, Way::Executed)))
     }
 
     pub(super) fn count(&self, is_counted: impl Fn(&Job) -> bool) -> u16 {
@@ -344,9 +377,9 @@ mod tests {
     fn a_job_that_ends_before_its_first_look_counts_as_short() {
         let now = Instant::now();
         let (mut jobs, kind) = started(4, now);
-        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+        assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Unknown);
         end_short_jobs(&mut jobs, now);
-        assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
+        assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Stays);
     }
 
     #[test]
@@ -357,7 +390,7 @@ mod tests {
         jobs.all.get_mut(&0).unwrap().usage = usage;
         for state in [State::Home, State::Away(THERE)] {
             jobs.set(0, Some(state), now);
-            assert_eq!(jobs.forecast(&kind, now), Forecast::Gains(usage), "{state:?}");
+            assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Gains(usage), "{state:?}");
         }
     }
 
@@ -369,10 +402,10 @@ mod tests {
         (1..4).for_each(|pid| jobs.started(pid, 1000, "cc1".into(), now));
         jobs.all.values_mut().for_each(|job| job.kind = Some(kind.clone()));
         jobs.update(1, now);
-        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+        assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Unknown);
         end_short_jobs(&mut jobs, now);
         jobs.update(1, now);
-        assert_eq!(jobs.forecast(&kind, now), Forecast::Stays);
+        assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Stays);
     }
 
     #[test]
@@ -412,7 +445,7 @@ mod tests {
         jobs.succeed_driver(1, 0, now);
         assert_eq!((jobs.all[&1].state, jobs.load_at_home(now)), (State::Home, 1));
         jobs.exited(0, 0.001, now);
-        assert_eq!(jobs.forecast(&kind, now), Forecast::Unknown);
+        assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Unknown);
     }
 
     #[test]
@@ -442,6 +475,28 @@ mod tests {
                 assert_eq!(jobs.bursts[&kind].miss_rate(), expected);
             }
         }
+    }
+
+    #[test]
+    fn jobs_that_are_too_short_for_criu_get_a_gate_unless_they_need_criu() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        (0..30).for_each(|_| jobs.bursts.get_mut(&kind).unwrap().siblings.ended_at_home(Usage { work_s: 0.04, ..Usage::default() }));
+        jobs.all.get_mut(&0).unwrap().is_caught = true;
+        let ways = |jobs: &Jobs| [0, 1].map(|pid| jobs.way_of(&jobs.all[&pid]));
+        assert_eq!((jobs.wants_gate(&kind, now), ways(&jobs)), (true, [Way::Executed, Way::Moved]));
+        jobs.bursts.get_mut(&kind).unwrap().needs_criu = true;
+        assert_eq!((jobs.wants_gate(&kind, now), ways(&jobs)), (false, [Way::Moved; 2]));
+    }
+
+    #[test]
+    fn a_sibling_that_may_still_be_traced_is_not_examined() {
+        let now = Instant::now();
+        let (mut jobs, kind) = started(4, now);
+        (0..2).for_each(|pid| jobs.set(pid, Some(State::Home), now));
+        assert_eq!(jobs.most_advanced(&kind, now + SECOND), None, "both are still in execve(2)");
+        jobs.all.get_mut(&1).unwrap().total_s = 0.01;
+        assert_eq!([now, now + SECOND].map(|at| jobs.most_advanced(&kind, at)), [None, Some(1)]);
     }
 
     #[test]

@@ -28,6 +28,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the next state of the job. `memory_bytes` is the memory that it is going to need.
 pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId, memory_bytes: u64) -> State {
     if let Some(why) = examine(scheduler, pid, kind).await {
+        tracing::debug!(pid, "the jobs of its burst start at home: {why}");
         bar(scheduler, kind);
         scheduler.remember("stays", Some(pid as u64), format!("the jobs of its burst start at home: {why}"));
         return State::Home;
@@ -35,9 +36,12 @@ pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, targ
     let request = Request { manual: false, cpus: 1, memory_bytes, ..moves::request(scheduler, pid) };
     scheduler.recorder.because(request.id, PLACED.to_owned());
     // The destination recognises a placed job by its lack of work.
-    let Err(error) = scheduler.migrator.migrate(Migration { pid, target, request, work_s: 0.0, lag_s: 0.0, progress: None }).await else {
-        note_placed(scheduler, pid, kind, target);
-        return State::Away(target);
+    let error = match scheduler.migrator.migrate(Migration { pid, target, request, work_s: 0.0, lag_s: 0.0, progress: None }).await {
+        Ok(moved) => {
+            note_placed(scheduler, pid, kind, target, moved.sent_bytes == 0);
+            return State::Away(target);
+        }
+        Err(error) => error,
     };
     if error.cause == Cause::Refused {
         backoff::failed(scheduler, pid as u64, target, &error);
@@ -58,7 +62,7 @@ pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, targ
     State::Home
 }
 
-fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId) {
+fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId, is_executed: bool) {
     scheduler.log.stats.borrow_mut().placed += 1;
     let name = scheduler.node.name_of(target);
     scheduler.remember("placed", Some(pid as u64), format!("on {name} at its start, because its burst had taken the CPUs of home"));
@@ -69,7 +73,11 @@ fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId)
         scheduler.results.borrow_mut().begin(pid, Trial::placed(program.clone(), pace));
     }
     let mut jobs = scheduler.jobs.borrow_mut();
-    jobs.bursts.entry(kind.clone()).and_modify(|burst| burst.placed += 1);
+    let is_caught = jobs.all.get(&pid).is_some_and(|job| job.is_caught);
+    if let Some(burst) = jobs.bursts.get_mut(kind) {
+        burst.placed += 1;
+        burst.needs_criu = if is_caught { !is_executed } else { burst.needs_criu };
+    }
     if jobs.unreported.is_empty() {
         spawn_local(report(scheduler.clone()));
     }
@@ -101,7 +109,7 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
     let is_due = examined.is_none_or(|at| at.elapsed() >= EXAMINATION_LIFETIME);
     let sibling = {
         let jobs = scheduler.jobs.borrow();
-        jobs.at_home(kind).max_by(|(_, a), (_, b)| a.total_s.total_cmp(&b.total_s)).map(|(pid, _)| *pid).filter(|_| is_due)
+        jobs.most_advanced(kind, Instant::now()).filter(|_| is_due)
     };
     let (rules, cpus, stubs) =
         (AutoRules { min_age_ms: 0, ..scheduler.node.config.automatic.clone() }, scheduler.free_cpus(), scheduler.stubs());

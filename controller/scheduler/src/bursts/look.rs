@@ -54,7 +54,7 @@ pub(super) fn at_caught(scheduler: &Scheduler, gates: &Gates, pid: i32, now: Ins
     let mut jobs = scheduler.jobs.borrow_mut();
     let Some(job) = jobs.all.get_mut(&pid).filter(|job| job.state == State::New) else { return false };
     let Some(parent) = measure(scheduler, pid, job, 1.0, now) else { return false };
-    job.asleep_looks = 0;
+    (job.asleep_looks, job.is_caught) = (0, true);
     if let Some(kind) = job.kind.as_ref().and_then(|own| gates.driven_by(own)) {
         (job.kind, job.is_driver) = (Some(kind.clone()), true);
     }

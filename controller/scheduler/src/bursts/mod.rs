@@ -26,7 +26,7 @@ use mosix_eligibility::batch;
 use mosix_eligibility::eligible::AutoRules;
 use mosix_eligibility::facts::has_semaphores;
 use mosix_eligibility::judging::{is_ours, parent_of};
-use mosix_policy::burst::{Dispatch, Forecast, TICK_S, Target, Waiting, dispatch, max_leaving};
+use mosix_policy::burst::{Dispatch, Forecast, TICK_S, Target, Waiting, Way, dispatch_for, max_leaving};
 use mosix_policy::{Affinity, Balancing, Figures, NodeId, Stance};
 use mosix_probe::{ProgramEvent, ProgramEvents};
 use mosix_sys::hold::{Hold, RENEWAL};
@@ -168,12 +168,12 @@ impl Placer {
         let undecided = |jobs: &Jobs| jobs.all.iter().filter(|(_, job)| job.is_undecided()).map(|(pid, job)| (job.started, *pid)).collect();
         let mut queue: Vec<(Instant, i32)> = undecided(&self.scheduler.jobs.borrow());
         queue.sort_unstable();
-        // If a job must wait, so must its younger siblings.
-        let mut waiting: Vec<Kind> = Vec::new();
+        // If a job must wait, so must the younger siblings that would leave in the same way.
+        let mut waiting: Vec<(Kind, Way)> = Vec::new();
         for (_, pid) in queue {
-            let Some((kind, state)) = self.candidate(pid, now) else { continue };
-            let (decision, forecast) =
-                if waiting.contains(&kind) { (Dispatch::Wait, Forecast::Unknown) } else { self.dispatch(pid, &kind, now) };
+            let Some((kind, way, state)) = self.candidate(pid, now) else { continue };
+            let is_queued = waiting.iter().any(|(other, by)| (other, *by) == (&kind, way));
+            let (decision, forecast) = if is_queued { (Dispatch::Wait, Forecast::Unknown) } else { self.dispatch(pid, &kind, way, now) };
             match (decision, state, forecast) {
                 (Dispatch::Run, ..) => self.set(pid, State::Home),
                 (Dispatch::Leave(target), State::Held, Forecast::Gains(usage)) => self.send(pid, kind, target, usage.memory_bytes),
@@ -181,16 +181,16 @@ impl Placer {
                     if state == State::New && look::has_started_up(&self.scheduler, pid) {
                         self.hold(pid, false);
                     }
-                    if decision == Dispatch::Wait && !waiting.contains(&kind) {
-                        waiting.push(kind);
+                    if decision == Dispatch::Wait && !is_queued {
+                        waiting.push((kind, way));
                     }
                 }
             }
         }
     }
 
-    /// The kind and state of a job that is busy and part of a burst. Settles a job that is too old to become one.
-    fn candidate(&self, pid: i32, now: Instant) -> Option<(Kind, State)> {
+    /// The kind, way and state of a job that is busy and part of a burst. Settles a job that is too old to become one.
+    fn candidate(&self, pid: i32, now: Instant) -> Option<(Kind, Way, State)> {
         let mut jobs = self.scheduler.jobs.borrow_mut();
         let job = jobs.all.get(&pid)?;
         let kind = job.kind.clone().filter(|kind| job.is_awake() && jobs.bursts.get(kind).is_some_and(|burst| burst.is_large));
@@ -202,12 +202,12 @@ impl Placer {
             jobs.set(pid, Some(State::Home), now);
             return None;
         }
-        Some((kind?, job.state))
+        Some((kind?, jobs.way_of(job), job.state))
     }
 
-    fn dispatch(&self, pid: i32, kind: &Kind, now: Instant) -> (Dispatch, Forecast) {
+    fn dispatch(&self, pid: i32, kind: &Kind, way: Way, now: Instant) -> (Dispatch, Forecast) {
         let (scheduler, jobs) = (&self.scheduler, self.scheduler.jobs.borrow());
-        let forecast = jobs.forecast(kind, now);
+        let forecast = jobs.forecast_for(way, kind, now);
         // One sibling must run, or nothing is learnt.
         let is_scout = forecast == Forecast::Unknown && jobs.at_home(kind).next().is_none();
         let Some(job) = jobs.all.get(&pid).filter(|_| !is_scout && forecast != Forecast::Stays) else { return (Dispatch::Run, forecast) };
@@ -220,7 +220,7 @@ impl Placer {
             is_spread: jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,
         };
         let home = Figures { committed: jobs.load_at_home(now), ..scheduler.figures() };
-        (dispatch(&scheduler.params, &waiting, &home, &self.targets(&jobs, kind, now)), forecast)
+        (dispatch_for(way, &scheduler.params, &waiting, &home, &self.targets(&jobs, kind, now)), forecast)
     }
 
     fn targets(&self, jobs: &Jobs, kind: &Kind, now: Instant) -> Vec<Target> {
