@@ -27,6 +27,9 @@ pub(crate) struct PagesArgs {
     /// First run the benchmarks of the performance page that have no result for this machine and commit
     #[arg(long)]
     measure: bool,
+    /// Run only the benchmarks whose commands contain this text, and keep the other results; can be given several times
+    #[arg(long, requires = "measure", value_name = "TEXT", allow_hyphen_values = true)]
+    only: Vec<String>,
 }
 
 pub(crate) fn command(args: &PagesArgs) -> Result<()> {
@@ -34,7 +37,7 @@ pub(crate) fn command(args: &PagesArgs) -> Result<()> {
     if args.measure {
         let pages = PAGES.iter().map(|page| read_page(root, page)).collect::<Result<String>>()?;
         let commands: Vec<&str> = pages.lines().filter_map(|line| blocks::order(line)?.strip_prefix("run ")).collect();
-        outputs::measure(&root.join(RESULTS), &commands)?;
+        outputs::measure(&root.join(RESULTS), &commands, &args.only)?;
     }
     Ok(generate(root)?.iter().try_for_each(|(path, text)| replace(path, text))?)
 }
