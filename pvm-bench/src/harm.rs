@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Node, StopFlag, default_run_dir};
+use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Link, Node, StopFlag, default_run_dir};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
@@ -66,13 +66,19 @@ pub struct HarmArgs {
     /// Shorter jobs
     #[arg(long)]
     quick: bool,
+    /// Size of the jobs in percent
+    #[arg(long, default_value_t = FULL, conflicts_with = "quick", value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    percent: u32,
+    /// Daemons and CRIU use the CPU time of their workstation, as on a real machine
+    #[arg(long)]
+    inside_quota: bool,
     /// Jobs work in a folder that only their home has, and that it serves to those that are moved [default]
     #[arg(long)]
     separate: bool,
     /// All workstations have the machine's folders, as if from one file server
     #[arg(long, conflicts_with = "separate")]
     shared: bool,
-    /// Folder with the environments `venv` and `conda` of the everyday jobs [default: .tools/jobs]
+    /// Folder with the environments of the everyday jobs [default: .tools/jobs]
     #[arg(long, value_name = "DIR")]
     environments: Option<PathBuf>,
     /// Workstations
@@ -188,8 +194,9 @@ pub fn command(args: &HarmArgs) -> Result<()> {
     let spec = LabSpec { id: args.id.clone(), run_dir, nodes: args.nodes.into(), speed: args.speed, ..LabSpec::default() };
     let lab = Lab::up_with(&spec, folders)?.with_failure_logs();
     lab.set_quota(false)?;
-    let cluster = Cluster::boot(&lab, &ClusterSpec { period_ms: PERIOD_MS, balance: false, ..ClusterSpec::default() }, &stop)?;
-    let amount = if args.quick { QUICK } else { FULL };
+    let boot = if args.inside_quota { Cluster::boot_inside_quota } else { Cluster::boot };
+    let cluster = boot(&lab, &ClusterSpec { period_ms: PERIOD_MS, balance: false, ..ClusterSpec::default() }, &stop)?;
+    let amount = if args.quick { QUICK } else { args.percent };
     let bench = Bench { lab: &lab, cluster: &cluster, work: top.path().join("work"), amount, python: find_python(&lab)?, stop: &stop };
     let is_wanted = |table: &str, name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name || only == table);
     let files = if folders == Folders::Own { ", in a folder that only it has" } else { "" };
@@ -214,7 +221,10 @@ pub fn command(args: &HarmArgs) -> Result<()> {
         report.skipped.extend(everyday.skipped);
     }
     if let Some(path) = &args.json {
-        let conditions = Some(Conditions::here(&format!("{} nodes with {} of a core each", args.nodes, args.speed)).now());
+        let link = Link::chosen().ok().flatten().map(|link| format!(", links of {link}")).unwrap_or_default();
+        let quota = if args.inside_quota { ", daemons inside the quota" } else { "" };
+        let setting = format!("{} nodes with {} of a core each (size {amount} %{link}{quota})", args.nodes, args.speed);
+        let conditions = Some(Conditions::here(&setting).now());
         let all = serde_json::json!(gains::Stored { conditions, report, wrong: wrong.clone(), reasons });
         fs::write(path, format!("{all:#}")).map_err(failed(format!("writing {}", path.display())))?;
     }

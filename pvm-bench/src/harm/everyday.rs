@@ -24,6 +24,8 @@ const KILL_REST: &str =
 
 /// Between two questions about a job that has not moved.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(4);
+/// The directories that `cargo xtask setup --jobs` installs.
+const ENVIRONMENTS: [&str; 6] = ["venv", "conda", "musl", "torch", "julia", "apptainer"];
 
 /// A new directory in `parent` that everybody may read.
 pub(super) fn temporary(parent: &str) -> Result<TempDir> {
@@ -54,7 +56,7 @@ impl<'a> Everyday<'a> {
         let places: Vec<PathBuf> =
             environments.map_or_else(|| tool_folders().map(|tools| tools.join("jobs")).collect(), |dir| vec![dir.into()]);
         let find = |name: &str| places.iter().map(|place| place.join(name)).find(|dir| dir.is_dir());
-        for (name, dir) in [("venv", find("venv")), ("conda", find("conda")), ("rust", rust_toolchain())] {
+        for (name, dir) in ENVIRONMENTS.map(|name| (name, find(name))).into_iter().chain([("rust", rust_toolchain())]) {
             let Some(dir) = dir else { continue };
             for node in bench.lab.nodes() {
                 if node.index == 0 || !node.has_own(&home)? {

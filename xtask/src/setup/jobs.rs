@@ -9,16 +9,46 @@ use super::{State, Step};
 use crate::steplog::StepLog;
 use crate::workspace::{Workspace, find_program};
 
-const FROM_PYPI: [&str; 6] = ["distributed", "h5py", "numpy", "pytest-xdist", "scikit-learn", "threadpoolctl"];
-const FROM_CONDA_FORGE: [&str; 3] = ["nodejs=24", "numpy", "python=3.14"];
+const FROM_PYPI: [&str; 14] = [
+    "distributed",
+    "h5py",
+    "matplotlib",
+    "networkx",
+    "numpy",
+    "pandas",
+    "pytest-xdist",
+    "requests",
+    "scikit-image",
+    "scikit-learn",
+    "scipy",
+    "sympy",
+    "threadpoolctl",
+    "xgboost-cpu",
+];
+/// Arguments of pip for a static program with musl.
+const FOR_MUSL: [&str; 4] = ["--platform", "musllinux_1_2_x86_64", "--only-binary=:all:", "ruff"];
 /// File in a complete environment, with the step's recipe.
 const RECIPE: &str = "mosix-recipe";
 
 /// A virtual environment of the system's Python.
 pub(super) struct Venv;
 
-/// A conda environment with newer programs than Debian has. Optional: set-up does not install micromamba.
-pub(super) struct Conda;
+/// A directory with a static program. It needs the pip of [`Venv`].
+pub(super) struct Musl;
+
+/// A conda environment with programs that Debian lacks. Optional: set-up does not install micromamba.
+pub(super) struct Conda {
+    name: &'static str,
+    folder: &'static str,
+    packages: &'static [&'static str],
+}
+
+pub(super) const CONDA: [Conda; 4] = [
+    Conda { name: "Jobs' conda", folder: "conda", packages: &["nodejs=24", "numpy", "python=3.14"] },
+    Conda { name: "Jobs' PyTorch", folder: "torch", packages: &["numpy", "python=3.14", "pytorch=*=cpu_generic*"] },
+    Conda { name: "Jobs' Julia", folder: "julia", packages: &["julia"] },
+    Conda { name: "Jobs' Apptainer", folder: "apptainer", packages: &["apptainer"] },
+];
 
 fn folder(step: &dyn Step, workspace: &Workspace) -> PathBuf {
     workspace.tools().join("jobs").join(step.log_name())
@@ -74,13 +104,44 @@ impl Step for Venv {
     }
 }
 
-impl Step for Conda {
+impl Step for Musl {
     fn name(&self) -> &'static str {
-        "Jobs' conda"
+        "Jobs' musl"
     }
 
     fn log_name(&self) -> &'static str {
-        "conda"
+        "musl"
+    }
+
+    fn plan(&self) -> String {
+        Venv.plan()
+    }
+
+    fn advice(&self) -> String {
+        "look into the log; pip needs an index with the musllinux wheel of ruff".into()
+    }
+
+    fn recipe(&self) -> String {
+        FOR_MUSL.join(" ")
+    }
+
+    fn check(&self, workspace: &Workspace) -> Result<State> {
+        Ok(state(self, workspace))
+    }
+
+    fn install(&self, workspace: &Workspace, log: &mut StepLog) -> Result<()> {
+        let pip = folder(&Venv, workspace).join("bin/pip");
+        replace(self, workspace, |dir| log.run(workspace.command(pip).args(["install", "--target"]).arg(dir).args(FOR_MUSL)))
+    }
+}
+
+impl Step for Conda {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn log_name(&self) -> &'static str {
+        self.folder
     }
 
     fn plan(&self) -> String {
@@ -92,7 +153,7 @@ impl Step for Conda {
     }
 
     fn recipe(&self) -> String {
-        FROM_CONDA_FORGE.join(" ")
+        self.packages.join(" ")
     }
 
     fn check(&self, workspace: &Workspace) -> Result<State> {
@@ -108,7 +169,7 @@ impl Step for Conda {
         replace(self, workspace, |dir| {
             let mut create = workspace.command("micromamba");
             create.args(["create", "--yes", "--channel", "conda-forge", "--root-prefix"]).arg(dir.with_file_name("micromamba"));
-            log.run(create.arg("--prefix").arg(dir).args(FROM_CONDA_FORGE))
+            log.run(create.arg("--prefix").arg(dir).args(self.packages))
         })
     }
 }

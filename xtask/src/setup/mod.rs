@@ -128,7 +128,8 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
     if scope == Scope::Jobs {
         steps.push(Box::new(packages::FOR_JOBS));
         steps.push(Box::new(jobs::Venv));
-        steps.push(Box::new(jobs::Conda));
+        steps.push(Box::new(jobs::Musl));
+        steps.extend(jobs::CONDA.map(|step| Box::new(step) as Box<dyn Step>));
     }
     if scope == Scope::Vagrant {
         steps.push(Box::new(packages::FOR_VAGRANT));
