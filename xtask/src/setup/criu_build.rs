@@ -67,6 +67,8 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0047-mdwe.patch", include_str!("../../../migrate/criu/patches/0047-mdwe.patch")),
     ("0048-ipc-owners.patch", include_str!("../../../migrate/criu/patches/0048-ipc-owners.patch")),
     ("0049-own-proc.patch", include_str!("../../../migrate/criu/patches/0049-own-proc.patch")),
+    ("0050-container.patch", include_str!("../../../migrate/criu/patches/0050-container.patch")),
+    ("0051-polled-ring.patch", include_str!("../../../migrate/criu/patches/0051-polled-ring.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.
