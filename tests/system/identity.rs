@@ -62,16 +62,14 @@ fn lab_a_static_program_sees_the_device_and_inode_numbers_of_home() {
             asker.go_to(node);
             asker.expect(&["fstat", "direct_fstat", "statx_of_fd"], node);
         }
-        asker.expect(&["stat", "direct_lstat", "statx"], "node1");
+        asker.expect(&["stat", "direct_lstat", "statx"], "node3");
+        writeln!(asker.orders, "exec").unwrap();
+        asker.expect(&["fstat", "stat", "statx"], "node3");
+        // A signal could interrupt its held calls.
+        writeln!(asker.orders, "catch").unwrap();
+        asker.expect(&["stat"], "node1");
         let explained = ctl(&bed, 0, &["explain", "--details", &asker.child.pid().to_string()]).unwrap();
-        assert!(explained.contains("a direct newfstatat(2) of /"), "{explained}");
-
-        asker.go_to("node2");
-        // A program that is started away, and one whose held calls a signal could interrupt.
-        let (order, node) = if linking == "-static" { ("exec", "node2") } else { ("catch", "node1") };
-        writeln!(asker.orders, "{order}").unwrap();
-        asker.expect(&["fstat"], node);
-        asker.expect(&["statx"], "node1");
+        assert!(explained.contains("comes home for a lookup of /"), "{explained}");
     }
 }
 
@@ -83,7 +81,7 @@ fn lab_a_program_that_bypasses_the_stat_functions_of_glibc_sees_the_numbers_of_h
         asker.go_to(node);
         asker.expect(&["stat", "fstat", "statx", "statx_of_fd", "direct_fstat"], node);
     }
-    asker.expect(&["direct_lstat", "statx"], "node1");
+    asker.expect(&["direct_lstat", "statx"], "node3");
 }
 
 #[test]
@@ -100,14 +98,16 @@ fn lab_a_program_that_is_started_away_sees_the_mounts_of_home() {
 }
 
 #[test]
-fn lab_a_static_program_that_is_loaded_among_libraries_starts_at_home() {
+fn lab_a_static_program_that_is_loaded_among_libraries_starts_away() {
     let Some(bed) = Bed::boot("started-static", 2, false) else { return };
     let mut asker = Asker::start(&bed, "-static-pie");
     asker.go_to("node2");
     writeln!(asker.orders, "exec").unwrap();
-    asker.expect(&["fstat", "stat"], "node1");
-    asker.go_to("node2");
-    asker.expect(&["fstat"], "node2");
+    asker.expect(&["fstat", "stat"], "node2");
+    for node in ["node1", "node2"] {
+        asker.go_to(node);
+        asker.expect(&["fstat", "stat"], node);
+    }
 }
 
 /// Stops a child at the loader's first instruction. The loader calls stat(2) for each directory of its search path.

@@ -5,8 +5,10 @@
 //! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
 //! * [`waits`]: calls that a stop has ended are made again.
 //! * [`park`]: a thread waits for its move before it makes a call.
+//! * [`held`]: a call that a supervisor holds is corrected, or its program started again.
 //! * [`pause`]: a process stands still for a while.
 //! * [`hold`]: a new process sleeps until it is placed.
+//! * [`container`]: processes with other mounts or users.
 //! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
@@ -20,11 +22,13 @@ compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere els
 
 pub mod allocator;
 pub mod cgroup;
+pub mod container;
 mod cpus;
 pub mod descriptors;
 #[doc(hidden)]
 pub mod fail_point;
 pub mod fd_table;
+pub mod held;
 pub mod hold;
 pub mod job_namespace;
 pub mod kernel;

@@ -17,7 +17,7 @@ use crate::visit::{CS_64, VisitError, as_tracer, failed, os};
 pub const REGISTER: &str = "/proc/1/task/parked";
 
 /// Length of the `syscall` instruction.
-const SYSCALL_BYTES: u64 = 2;
+pub(crate) const SYSCALL_BYTES: u64 = 2;
 const PAUSE: u64 = libc::SYS_pause as u64;
 /// The mask of a parked thread: the kernel keeps SIGKILL and SIGSTOP out of it.
 pub const ALL_BLOCKED: u64 = !(1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1));

@@ -42,6 +42,8 @@ pub enum Capability {
     Marks = 14,
     /// The jobs on a shared connection can share an environment, and a `Sharing` follows each `Placement`.
     Environments = 15,
+    /// As a holder, it gives a guest the root directory and the ID map of its container.
+    Containers = 16,
 }
 
 /// A set of capabilities. The default is empty, and the bits of newer releases are ignored.
@@ -50,7 +52,7 @@ pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Those of this release.
-    pub const OWN: Self = Self::up_to(Capability::Environments);
+    pub const OWN: Self = Self::up_to(Capability::Containers);
     /// Those of the releases that resume streams, and send no set.
     pub(crate) const IMPLIED: Self = Self::up_to(Capability::SharedConnections);
     /// Maximum size on the wire.

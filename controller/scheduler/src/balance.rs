@@ -26,7 +26,7 @@ use super::asking::answered;
 use super::backoff::{failed, is_pinned, pin};
 use super::copies::{self, Verdict};
 use super::gains::Gain;
-use super::habits::ServedFiles;
+use super::habits::{self, ServedFiles};
 use super::holds::{self, is_too_large};
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
@@ -280,7 +280,7 @@ fn guest_candidate(scheduler: &Scheduler, process: &ProcessSample, tree: &Tree, 
     let home = scheduler.node.id_of(&guest.home).unwrap_or(scheduler.node.id());
     let polling = scheduler.measured.polling.borrow();
     let learned = if home == scheduler.node.id() {
-        results::kappa_of_returned(scheduler, group).max(polling.kappa_of_returned(group, tree.busiest))
+        results::kappa_of_returned(scheduler, group, tree.busiest).max(polling.kappa_of_returned(group, tree.busiest))
     } else {
         polling.kappa(tree.busiest)
     };
@@ -387,7 +387,7 @@ async fn move_guest(scheduler: &Scheduler, who: ProcessRef, action: Move, reques
 async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
     match plan_of(scheduler, pid).await {
         Ok((plan, facts)) => {
-            let mut reasons = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
+            let mut reasons = automatic(&facts, &scheduler.rules_for(pid), scheduler.free_cpus());
             let (copy, wants_patches) = (plan.clone(), scheduler.node.config.moving.cpu_clocks);
             let cgroups = scheduler.cgroups.clone();
             let examine = move || {
@@ -396,6 +396,7 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
             let hazards: Vec<String> = spawn_blocking(examine).await.map_err(|error| error.to_string())?;
             let is_safe = hazards.is_empty() && !is_filtered(&facts);
             reasons.extend(hazards);
+            reasons.extend(habits::imminent_recall(&plan));
             if let Some(files) = ServedFiles::of(&plan).filter(|_| reasons.is_empty()) {
                 let trip_s = scheduler.trip_s(scheduler.node.id());
                 reasons.extend(spawn_blocking(move || files.reason_to_stay(trip_s)).await.ok().flatten());
@@ -420,7 +421,9 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
 pub(crate) fn moves_with(scheduler: &Scheduler, pid: i32) -> i32 {
     let (sample, bound, now) = (scheduler.measured.sample.borrow(), scheduler.measured.bound.borrow(), Instant::now());
     let Some(process) = sample.processes.iter().find(|process| process.pid as i32 == pid) else { return pid };
-    match process_tree::Family::new(&sample.processes).top(process, |member| bound.holds(member, now)) {
+    let (family, trainings) = (process_tree::Family::new(&sample.processes), scheduler.measured.trainings.borrow());
+    let is_of_training = |pid| family.get(pid).is_some_and(|member| trainings.is_bound(&family, member));
+    match family.top(process, |member| bound.holds(member, now) || is_of_training(member.pid)) {
         Top::Process(top) => top as i32,
         Top::Agent(_) => pid,
     }
@@ -451,9 +454,7 @@ fn request_guest_hop(scheduler: &Scheduler, action: Move, request: Request) -> b
     if let Some(guest) = scheduler.migrator.guests().get(&action.key) {
         let sample = scheduler.measured.sample.borrow();
         if let Some(process) = sample.processes.iter().find(|process| Some(process.pid as i32) == guest.outer_pid) {
-            scheduler
-                .migrator
-                .report(action.key, measure::figures_of(scheduler, guest, &measure::work_of_guests(scheduler, &sample), process));
+            scheduler.migrator.report(action.key, measure::figures_of(scheduler, guest, &measure::work_of_guests(scheduler), process));
         }
     }
     scheduler.migrator.request_hop(action.key, None, action.target, request)

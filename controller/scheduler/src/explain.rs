@@ -214,6 +214,9 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         group.members_mut().for_each(|member| member.shared_with.retain(|other| !is_twin(other.pid)));
         group.ask();
         let own = facts::Own::for_process(pid).context("cannot inspect the daemon's own process")?;
+        if let Some(why) = mosix_eligibility::judging::admit_for_move(&mut group, &own) {
+            return Ok((group.root, vec![why], Vec::new()));
+        }
         let (refusals, hazards): (Vec<String>, _) = match judge(&group, &own) {
             Verdict::Movable(plan) => {
                 let amx = amx::reason_to_stay(plan.members().map(|member| member.pid));
@@ -221,7 +224,11 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
                 let site = site::reason_to_stay(&plan, &cgroups).or_else(|| mosix_eligibility::judging::too_many_mounts(&plan));
                 (
                     amx.into_iter().chain(seccomp).chain(site).collect(),
-                    hazards(&plan).into_iter().chain(missing_patch(&plan, wants_patches)).collect(),
+                    hazards(&plan)
+                        .into_iter()
+                        .chain(missing_patch(&plan, wants_patches))
+                        .chain(crate::habits::imminent_recall(&plan))
+                        .collect(),
                 )
             }
             Verdict::Stays(refusals) => (refusals.iter().map(ToString::to_string).collect(), Vec::new()),
@@ -229,7 +236,7 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
         Ok((group.root, refusals, hazards))
     });
     let (facts, refusals, hazards) = inspection.await??;
-    let mut not_automatic = automatic(&facts, &scheduler.node.config.automatic, scheduler.free_cpus());
+    let mut not_automatic = automatic(&facts, &scheduler.rules_for(pid), scheduler.free_cpus());
     let is_safe = hazards.is_empty() && !mosix_eligibility::hazards::is_filtered(&facts);
     not_automatic.extend(hazards);
     let as_parent = |why| {

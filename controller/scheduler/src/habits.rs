@@ -7,7 +7,11 @@ use std::collections::BTreeMap;
 use std::fs::{read_dir, read_link, read_to_string};
 use std::time::{Duration, Instant};
 
+use mosix_eligibility::calls::{self, Decision};
 use mosix_eligibility::eligible::{ChannelKind, Descriptor, Plan};
+use mosix_sys::procfs::{self, Stat};
+
+use crate::phases::calls;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -49,7 +53,7 @@ impl ServedFiles {
     /// Samples the process for up to half a second, and returns the reason why it should stay home, if any. `trip_s` is the round-trip time to home.
     pub(crate) fn reason_to_stay(&self, trip_s: f64) -> Option<String> {
         let first = self.locked.iter().chain(&self.direct).next()?;
-        let (began, ran_before, calls_before) = (Instant::now(), cpu_time(first.pid), calls(first.pid));
+        let (began, ran_before, calls_before) = (Instant::now(), cpu_time(first.pid), calls(first.pid.cast_unsigned()));
         let (mut locks, mut changes) = (BTreeMap::new(), BTreeMap::<Descriptor, u32>::new());
         let (mut ran_for, mut active_polls) = (Duration::ZERO, 0_u32);
         while (ran_for < MIN_CPU_TIME || active_polls < MIN_ACTIVE_POLLS) && began.elapsed() < MAX_DURATION {
@@ -73,10 +77,30 @@ impl ServedFiles {
                 name(file)
             ));
         }
-        let calls = calls(first.pid).saturating_sub(calls_before);
+        let calls = calls(first.pid.cast_unsigned()).saturating_sub(calls_before);
         let direct = self.direct.first().filter(|_| calls as f64 / ran_s * trip_s >= MAX_WAIT_RATIO)?;
         Some(format!("it reads and writes often, and another node could access {} only through this one", name(*direct)))
     }
+}
+
+/// Names a call that a thread of the group waits in, and would repeat on its new node although only home can run it.
+pub(crate) fn imminent_recall(plan: &Plan) -> Option<String> {
+    plan.members().find_map(|member| {
+        let threads = procfs::threads(member.pid).ok()?;
+        // A thread of an io_uring shows the call that has created it.
+        let is_own = |tid: i32| Stat::of_thread(member.pid, tid).is_ok_and(|stat| !stat.is_io_thread());
+        let call = threads.into_iter().find_map(|tid| call_for_home(&procfs::text(tid, "syscall").ok()?).filter(|_| is_own(tid)))?;
+        Some(format!("process {} waits in {call}, for which it would have to come home at once", member.pid))
+    })
+}
+
+/// From `/proc/TID/syscall`.
+fn call_for_home(text: &str) -> Option<String> {
+    let mut words = text.split_ascii_whitespace();
+    let number = words.next()?.parse().ok()?;
+    let arguments =
+        std::array::from_fn(|_| words.next().and_then(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16).ok()).unwrap_or(0));
+    (calls::decide(number, &arguments, true) == Decision::Recall).then(|| calls::name(number))
 }
 
 fn name(file: Descriptor) -> String {
@@ -95,12 +119,6 @@ fn cpu_time(pid: i32) -> Duration {
     let threads = read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let time = |thread: std::fs::DirEntry| read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<u64>().ok();
     Duration::from_nanos(threads.filter_map(time).sum())
-}
-
-/// Number of read and write system calls so far.
-fn calls(pid: i32) -> u64 {
-    let io = read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    io.lines().filter_map(|line| line.strip_prefix("syscr:").or_else(|| line.strip_prefix("syscw:"))?.trim().parse::<u64>().ok()).sum()
 }
 
 #[cfg(test)]
@@ -140,6 +158,12 @@ while (1) { if ($busy) { $lock->(F_WRLCK, $byte + 1); $lock->(F_UNLCK, $byte++) 
         program.wait().unwrap();
         assert_eq!(quiet, None);
         assert!(often.unwrap().contains(path.to_str().unwrap()));
+    }
+
+    #[test]
+    fn only_a_wait_for_something_of_home_is_an_imminent_recall() {
+        let found = ["70 0x1 0x2 0x3 0x0 0x0 0x0 0x7ffe 0x7f00", "202 0x1 0x80", "running", "-1 0x7ffe 0x7f00"].map(call_for_home);
+        assert_eq!(found, [Some("msgrcv(2)".to_owned()), None, None, None]);
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub struct History {
     pub(crate) restless: f64,
     /// Work of the process at its holder's last report.
     pub(crate) work_s: f64,
+    /// The duration of the last move, and the work before it.
+    pub(crate) last: (f64, f64),
 }
 
 impl Histories {
@@ -37,12 +39,13 @@ impl Scheduler {
     }
 }
 
-pub(crate) fn moved(scheduler: &Scheduler, pid: i32) {
+pub(crate) fn moved(scheduler: &Scheduler, pid: i32, move_s: f64) {
+    let work_s = scheduler.migrator.processes().get(&pid).map_or(0.0, |process| process.work_s);
     let (Some(process), since) = (Process::with_pid(pid), Instant::now()) else { return };
     let all = &mut scheduler.results.borrow_mut().histories.0;
-    let history = all.entry(pid).or_insert(History { process, moves: 0, since, restless: 0.0, work_s: 0.0 });
+    let history = all.entry(pid).or_insert(History { process, moves: 0, since, restless: 0.0, work_s: 0.0, last: (0.0, 0.0) });
     history.restless = scheduler.params.restless(history.restless, history.since.elapsed().as_secs_f64()) + 1.0;
-    (history.moves, history.since) = (history.moves + 1, since);
+    (history.moves, history.since, history.last) = (history.moves + 1, since, (move_s, work_s.max(history.work_s)));
 }
 
 pub(crate) fn heard(scheduler: &Scheduler, pid: i32) {

@@ -1,6 +1,7 @@
 //! Why balancing skips a busy process of this home. Balancing and `explain` ask the same function.
 
 use mosix_eligibility::batch;
+use mosix_eligibility::eligible::AutoRules;
 use mosix_policy::Stance;
 use mosix_probe::ProcessSample;
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
@@ -14,8 +15,9 @@ const IPC_WAIT_PERIODS: f64 = 3.0;
 
 pub(crate) const IS_PARENT: &str = "its children are judged separately, and it stays here as their parent: ask about them";
 pub(crate) const IS_IDLE: &str = "it needs less than half a CPU";
-pub(crate) const RUNS_SHORT_COMMANDS: &str = "its work is done by short commands, which end before balancing has measured them. While that lasts, they \
-    leave only as a burst: many at once, with 0.1 s of CPU time each. Give each command more work, or move it with `mosixctl migrate`";
+pub(crate) const RUNS_SHORT_COMMANDS: &str = "its work is done by short commands, which end before balancing has measured them. They leave as a burst \
+    if many run at once, or with their shell script if they run one after the other and mostly compute. Give each command more work, or move it with \
+    `mosixctl migrate`";
 pub(crate) const IS_TOO_LARGE: &str = "copying its memory would take longer than `timing.copy_ms` allows";
 
 /// Only the cheap rules are checked here; `may_leave` checks the rest for the chosen process.
@@ -29,6 +31,8 @@ pub(crate) fn of(scheduler: &Scheduler, family: &Family<'_>, process: &ProcessSa
         IS_PARENT
     } else if awaits_ipc_measurement(scheduler, tree, measure::age_s(process)) {
         "it has just started, and waits a few periods until its communication has been measured"
+    } else if is_open && scheduler.measured.phases.borrow().is_starting(process.pid) {
+        "it is loading its libraries, which would take longer on another node; it can leave after that"
     } else if is_too_large(scheduler, tree) {
         IS_TOO_LARGE
     } else if is_pinned(scheduler, process.pid.into(), Some(process.comm)) {
@@ -42,7 +46,14 @@ pub(crate) fn of(scheduler: &Scheduler, family: &Family<'_>, process: &ProcessSa
     })
 }
 
-/// The same for a candidate's key. `None` for a guest.
+impl Scheduler {
+    /// The rules for automatic moves that apply to this process.
+    pub(crate) fn rules_for(&self, pid: i32) -> AutoRules {
+        self.measured.scripts.borrow().rules_for(pid.cast_unsigned(), &self.node.config.automatic)
+    }
+}
+
+/// As [`of`], for a candidate's key. `None` for a guest.
 pub(crate) fn of_key(scheduler: &Scheduler, key: u64) -> Option<&'static str> {
     let (trees, sample) = (scheduler.trees(), scheduler.measured.sample.borrow());
     let process = sample.processes.iter().find(|process| u64::from(process.pid) == key)?;

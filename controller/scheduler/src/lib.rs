@@ -42,6 +42,7 @@ pub mod explain;
 mod fairness;
 mod gains;
 pub mod gossip;
+mod guest_work;
 mod habits;
 pub mod history;
 mod holds;
@@ -57,6 +58,7 @@ mod node;
 mod observe;
 mod offer;
 mod peers;
+mod phases;
 mod polling;
 mod pools;
 pub mod process;
@@ -66,8 +68,10 @@ mod recalls;
 mod releases;
 mod results;
 mod resumed;
+mod scripts;
 mod serials;
 pub mod speed;
+mod trainings;
 pub mod trips;
 mod troubles;
 mod unfit;
@@ -186,6 +190,10 @@ struct Measured {
     ipc: RefCell<IpcRates>,
     polling: RefCell<Polling>,
     workers: RefCell<pools::Workers>,
+    trainings: RefCell<trainings::Trainings>,
+    scripts: RefCell<scripts::Scripts>,
+    phases: RefCell<phases::Phases>,
+    guest_work: RefCell<guest_work::GuestWork>,
     memory: RefCell<Memory>,
     /// Memory write rates of local processes.
     writes: RefCell<WriteRates>,
@@ -304,6 +312,10 @@ impl Scheduler {
                 ipc: RefCell::default(),
                 polling: RefCell::default(),
                 workers: RefCell::default(),
+                trainings: RefCell::default(),
+                scripts: RefCell::default(),
+                phases: RefCell::default(),
+                guest_work: RefCell::default(),
                 memory: RefCell::default(),
                 writes: RefCell::default(),
                 speed: Cell::new(speed),

@@ -58,7 +58,7 @@ pub(crate) fn completed(scheduler: &Scheduler, key: u64, moved: &Moved) {
     }
     stats.freeze_ms.push(moved.freeze_ms);
     drop(stats);
-    crate::history::moved(scheduler, moved.pid);
+    crate::history::moved(scheduler, moved.pid, moved.total_ms / 1000.0);
     scheduler.remember("moved", Some(key), describe(moved));
 }
 

@@ -93,6 +93,9 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     // Fold from 0.0, because the empty sum of floats is -0.0.
     let ended = sample.ended.iter().filter(|process| !is_ours(&process.comm)).fold(0.0, |load, process| load + process.demand);
     sample.load = sample.processes.iter().fold(ended, |load, process| load + process.demand);
+    charge_scripts(scheduler, &mut sample);
+    update_phases(scheduler, &sample);
+    scheduler.measured.guest_work.borrow_mut().update(&sample.processes);
     let running = running(scheduler, &sample);
     let fetching = fetching(scheduler, &sample);
     let used_bytes = sample.memory_total_bytes.saturating_sub(sample.memory_available_bytes);
@@ -137,6 +140,19 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     needs_measurement
 }
 
+fn charge_scripts(scheduler: &Scheduler, sample: &mut Sample) {
+    let (stubs, jobs) = (scheduler.migrator.processes(), scheduler.jobs.borrow());
+    let is_separate = |pid: u32| stubs.get(&pid.cast_signed()).is_some_and(|process| process.is_stub) || jobs.holds(pid.cast_signed());
+    let (times, rules) = (((seconds_since(0) * 1e9) as u64, sample.period_s), &scheduler.node.config.automatic);
+    scheduler.measured.scripts.borrow_mut().charge(&mut sample.processes, times, rules, is_separate, &crate::scripts::Proc);
+}
+
+fn update_phases(scheduler: &Scheduler, sample: &Sample) {
+    let busy = sample.processes.iter().filter(|process| wants_a_cpu(process));
+    let has_moved = |process: &ProcessSample| process.nested || scheduler.history(process.pid.cast_signed()).is_some();
+    scheduler.measured.phases.borrow_mut().update(busy.map(|process| (process, has_moved(process))), crate::phases::calls);
+}
+
 /// Zeroes the demand of stubs. Otherwise the load from before a move would still count here, and another process would be sent away.
 fn clear_stub_demand(processes: &mut [ProcessSample], stubs: &BTreeSet<i32>) {
     for stub in processes.iter_mut().filter(|process| stubs.contains(&(process.pid as i32))) {
@@ -164,7 +180,11 @@ fn find_trees(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<Top, Tree> {
     let mut workers = scheduler.measured.workers.borrow_mut();
     let busy = sample.processes.iter().filter(|process| wants_a_cpu(process));
     workers.update(busy.map(|process| (process, ipc.kappa(process.pid))), crate::pools::has_semaphores);
-    let is_bound = |process: &ProcessSample| bound.holds(process, now) || workers.is_bound(process.pid);
+    let mut trainings = scheduler.measured.trainings.borrow_mut();
+    trainings.update(&sample.processes, crate::trainings::is_fork_server);
+    let family = (!trainings.is_empty()).then(|| Family::new(&sample.processes));
+    let is_of_training = |pid| family.as_ref().is_some_and(|family| family.get(pid).is_some_and(|it| trainings.is_bound(family, it)));
+    let is_bound = |process: &ProcessSample| bound.holds(process, now) || workers.is_bound(process.pid) || is_of_training(process.pid);
     process_tree::find(&sample.processes, |process| all || wants_a_cpu(process) || is_held_up(process), is_bound)
 }
 
@@ -341,7 +361,7 @@ type Reported = BTreeMap<u64, (GuestFigures, Instant)>;
 fn report_guests(scheduler: &Scheduler, reported: &mut Reported) {
     let (sample, guests) = (scheduler.measured.sample.borrow(), scheduler.migrator.guests());
     reported.retain(|group, _| guests.contains_key(group));
-    let (first, work) = (Family::new(&sample.processes), work_of_guests(scheduler, &sample));
+    let (first, work) = (Family::new(&sample.processes), work_of_guests(scheduler));
     for (group, guest) in &*guests {
         let Some(process) = guest.outer_pid.filter(|_| guest.running).and_then(|pid| first.get(pid.unsigned_abs())) else { continue };
         let figures = figures_of(scheduler, guest, &work, process);
@@ -353,14 +373,9 @@ fn report_guests(scheduler: &Scheduler, reported: &mut Reported) {
 }
 
 /// Work of each guest's processes since their arrival, by the pid of the guest's agent.
-pub(crate) fn work_of_guests(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<u32, f64> {
-    let (family, mut all) = (Family::new(&sample.processes), BTreeMap::new());
-    for process in sample.processes.iter().filter(|process| process.nested) {
-        if let Some(agent) = family.agent(process) {
-            *all.entry(agent).or_default() += work(scheduler, process);
-        }
-    }
-    all
+pub(crate) fn work_of_guests(scheduler: &Scheduler) -> BTreeMap<u32, f64> {
+    let speed = scheduler.measured.speed.get().value;
+    scheduler.measured.guest_work.borrow().seconds().map(|(agent, cpu_s)| (agent, cpu_s * speed)).collect()
 }
 
 /// The figures reported to a guest's home: the work of all its processes since its start, and the memory and lag of `first`.

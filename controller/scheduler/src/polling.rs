@@ -154,7 +154,7 @@ struct Poller {
 impl Poller {
     /// Whether a process of this home, which may be a stub, runs the same program for the same user.
     fn is_peer(&self, pid: u32, uid: u32, comm: Comm) -> bool {
-        (self.uid, self.comm) == (uid, comm) && Program::of(self.loss.root, comm) == Program::of(pid, comm)
+        (self.uid, self.comm) == (uid, comm) && Program::of(self.loss.root, &comm) == Program::of(pid, &comm)
     }
 }
 

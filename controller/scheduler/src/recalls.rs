@@ -1,4 +1,7 @@
-//! Processes that came home for a system call that only home can run. Balancing leaves them, and for a while others of their program, at home.
+//! Weighs the recalls of each program: the time that its moves have taken, against the work that it has done away from home.
+//!
+//! The policy gets their ratio as a slowdown. Time at home counts as a little work, so a program is tried again, and more rarely after each
+//! futile attempt.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -7,49 +10,65 @@ use mosix_probe::Comm;
 use mosix_protocol::local::Stay;
 
 use super::Scheduler;
-use super::programs::{LIFETIME, Program, Programs, Slowdown};
+use super::programs::{Program, Programs};
 
-/// The slowdown that the policy is told: no node is that much faster than home.
-const KAPPA: f64 = 1000.0;
+/// The slowdown of a process that must never leave again: no node is that much faster than home.
+const MAX_KAPPA: f64 = 1000.0;
+/// This fraction of the time since the last recall counts as work away. It limits the time that is spent on further attempts.
+const RETRY_SHARE: f64 = 0.02;
+/// A smaller slowdown is not given as a reason to stay.
+const NOTABLE_KAPPA: f64 = 0.1;
 
 /// Advice for common recalls, by the beginning of the call's description.
-const REMEDIES: [(&str, &str); 5] = [
-    ("socket(2)", "with `moving.home_network = true`, a process can create TCP and UDP sockets away"),
-    (
-        "a direct ",
-        "Go and static programs make this call without glibc; after that time, they can leave if they read their input from a pipe",
-    ),
-    ("execve(2)", "musl, static and privileged programs, debuggers and code for home's CPU start only at home; try a plain glibc build"),
-    (
-        "mmap(2) of /dev/shm/torch_",
-        "the workers of a DataLoader pass batches through shared memory, which cannot span nodes; try `num_workers=0`",
-    ),
+const REMEDIES: [(&str, &str); 4] = [
+    ("socket(2)", "only TCP and UDP sockets can be created away, and none if home's packet filter drops outgoing packets"),
+    ("a direct ", "a program without glibc makes this call at home if it has signal handlers; try a glibc build"),
+    ("execve(2)", "privileged programs, debuggers and code for home's CPU start only at home; run them outside the long job"),
     (
         "mmap(2) of /dev/shm/",
         "shared memory that is written cannot span nodes; if the file is your own, send its data through a pipe or a queue",
     ),
 ];
 
+/// What the stays away from home that ended in a recall have cost and gained, in seconds of home.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Trips {
+    pub(crate) moving_s: f64,
+    pub(crate) working_s: f64,
+}
+
+#[derive(Debug)]
+struct Account {
+    trips: Trips,
+    /// The last call, and its time.
+    call: String,
+    at: Instant,
+}
+
+impl Account {
+    fn kappa(&self, now: Instant) -> f64 {
+        let at_home_s = now.saturating_duration_since(self.at).as_secs_f64();
+        (self.trips.moving_s / (self.trips.working_s + RETRY_SHARE * at_home_s)).min(MAX_KAPPA)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Recalls {
-    /// The call and the end of its effect, by PID at home. An entry is removed when its process exits.
-    processes: BTreeMap<i32, (Slowdown, Option<Instant>)>,
-    programs: Programs,
+    /// The program of each recalled process, and the call that keeps it here for good, by PID. An entry is removed when its process exits.
+    processes: BTreeMap<i32, (Program, Option<String>)>,
+    programs: Programs<Account>,
 }
 
 impl Recalls {
-    fn learn(&mut self, pid: i32, program: Program, call: String, stay: Stay, now: Instant) {
-        let slowdown = Slowdown { kappa: KAPPA, why: call };
-        if stay == Stay::IfRepeated && !self.processes.contains_key(&pid) {
-            self.processes.insert(pid, (slowdown, Some(now)));
-            return;
-        }
-        if self.processes.get(&pid).is_none_or(|(_, until)| until.is_some()) {
-            self.processes.insert(pid, (slowdown.clone(), (stay != Stay::ForGood).then(|| now + LIFETIME)));
-        }
-        // The workers of a pool are recalled together, which is one finding.
-        if self.programs.get(&program, now).is_none() {
-            self.programs.learn(program, slowdown, now);
+    fn learn(&mut self, pid: i32, program: Program, (call, stay): (String, Stay), trip: Trips, now: Instant) {
+        let before = self.processes.remove(&pid);
+        let counts = stay != Stay::IfRepeated || before.is_some();
+        let for_good = before.and_then(|(_, call)| call).or_else(|| (stay == Stay::ForGood).then(|| call.clone()));
+        self.processes.insert(pid, (program.clone(), for_good));
+        if counts {
+            let earlier = self.programs.get(&program, now).map(|account| account.trips).unwrap_or_default();
+            let trips = Trips { moving_s: earlier.moving_s + trip.moving_s, working_s: earlier.working_s + trip.working_s };
+            self.programs.learn(program, Account { trips, call, at: now }, now);
         }
     }
 
@@ -57,25 +76,33 @@ impl Recalls {
         self.processes.remove(&pid);
     }
 
-    /// The recall that keeps this process at home: its own, or one of its program.
-    pub(crate) fn of(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<&Slowdown> {
-        let own = self.processes.get(&pid).filter(|(_, until)| until.is_none_or(|until| until > now));
-        own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.of_process(pid.cast_unsigned(), comm?, now))
+    fn for_good(&self, pid: i32) -> Option<&String> {
+        self.processes.get(&pid)?.1.as_ref()
     }
 
-    /// The same in words, with its duration and the remedy.
+    fn account(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<&Account> {
+        let own = self.processes.get(&pid).and_then(|(program, _)| self.programs.get(program, now));
+        own.or_else(|| self.programs.of_process(pid.cast_unsigned(), comm?, now))
+    }
+
+    /// Extra time per unit of work that recalls are expected to cost this process.
+    pub(crate) fn kappa(&self, pid: i32, comm: Option<Comm>, now: Instant) -> f64 {
+        if self.for_good(pid).is_some() { MAX_KAPPA } else { self.account(pid, comm, now).map_or(0.0, |account| account.kappa(now)) }
+    }
+
+    /// The same in words, with the remedy.
     pub(crate) fn describe(&self, pid: i32, comm: Option<Comm>, now: Instant) -> Option<String> {
-        let call = &self.of(pid, comm, now)?.why;
-        let cause = format!("this program had to come home for {call}");
-        let own = match self.processes.get(&pid) {
-            Some((_, None)) => return Some(format!("{cause}, and this process stays until it exits")),
-            own => own.and_then(|(_, until)| *until),
-        };
-        let until = own.max(comm.and_then(|comm| self.programs.until(&Program::of(pid.cast_unsigned(), comm))))?;
-        let minutes = (until - now).as_secs().div_ceil(60).max(1);
+        if let Some(call) = self.for_good(pid) {
+            return Some(format!("this program had to come home for {call}, and this process stays until it exits"));
+        }
+        let Account { trips, call, .. } = self.account(pid, comm, now).filter(|account| account.kappa(now) >= NOTABLE_KAPPA)?;
         let remedy =
             REMEDIES.iter().find(|(start, _)| call.starts_with(start)).map_or("`mosixctl migrate` can try sooner", |(_, text)| text);
-        Some(format!("{cause}, and stays for another {minutes} min: {remedy}"))
+        Some(format!(
+            "this program had to come home for {call}. Its moves took {:.1} s for {:.1} s of work away, so it leaves again only if it still \
+             gains, or for a later attempt: {remedy}",
+            trips.moving_s, trips.working_s
+        ))
     }
 }
 
@@ -83,41 +110,67 @@ impl Recalls {
 pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, stay: Stay) {
     scheduler.recorder.because(request, format!("{call} must run on the home node"));
     scheduler.remember("recall", Some(pid as u64), format!("comes home for {call}, which cannot run on another node"));
-    let Some(comm) = scheduler.migrator.processes().get(&pid).map(|process| Comm::from(process.comm.as_str())) else { return };
-    let program = Program::of(pid.cast_unsigned(), comm);
-    scheduler.results.borrow_mut().recalls.learn(pid, program, call, stay, Instant::now());
+    let Some(process) = scheduler.migrator.processes().get(&pid).cloned() else { return };
+    // A process that was placed or forked away has not moved yet. The way home is assumed to take as long as the way there.
+    let last = scheduler.history(pid).map(|history| history.last);
+    let (move_s, work_before_s) = last.unwrap_or_else(|| (scheduler.whole_move_s(process.rss_bytes), 0.0));
+    let working_s = (process.work_s - work_before_s).max(0.0) / scheduler.measured.speed.get().value;
+    let (program, trip) = (Program::of(pid.cast_unsigned(), &process.comm), Trips { moving_s: 2.0 * move_s, working_s });
+    scheduler.results.borrow_mut().recalls.learn(pid, program, (call, stay), trip, Instant::now());
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    #[test]
-    fn a_recall_keeps_the_process_and_its_program_at_home_for_a_while() {
-        let (mut recalls, now, comm) = (Recalls::default(), Instant::now(), Comm::from("solver"));
-        recalls.learn(7, Program::of(7, comm), "shmget(2)".into(), Stay::ForAWhile, now);
-        recalls.learn(8, Program::of(8, comm), "semget(2)".into(), Stay::ForGood, now);
-        recalls.learn(8, Program::of(8, comm), "flock(2)".into(), Stay::ForAWhile, now);
-        let call = |pid, comm, at| recalls.of(pid, Some(comm), at).map(|slowdown| slowdown.why.as_str());
-        assert_eq!([call(7, comm, now), call(9, comm, now), call(9, "other".into(), now)], [Some("shmget(2)"), Some("shmget(2)"), None]);
-        assert_eq!([7, 8, 9].map(|pid| call(pid, comm, now + LIFETIME)), [None, Some("semget(2)"), None]);
-        let [own, for_good, of_program] = [7, 8, 9].map(|pid| recalls.describe(pid, Some(comm), now + LIFETIME / 2).unwrap());
-        assert!(own.contains("another 5 min") && own == of_program && for_good.ends_with("until it exits"), "{own}; {for_good}");
+    const FUTILE: Trips = Trips { moving_s: 1.0, working_s: 0.0 };
+
+    fn learn(recalls: &mut Recalls, pid: i32, stay: Stay, trip: Trips, now: Instant) {
+        recalls.learn(pid, Program::of(0, "solver"), ("shmget(2)".into(), stay), trip, now);
     }
 
     #[test]
-    fn a_first_socket_has_its_own_remedy() {
+    fn a_recall_weighs_by_the_work_before_it() {
+        let kappa_after = |working_s| {
+            let (mut recalls, now) = (Recalls::default(), Instant::now());
+            learn(&mut recalls, -7, Stay::ForAWhile, Trips { working_s, ..FUTILE }, now);
+            assert_eq!(recalls.kappa(-8, Some("other".into()), now), 0.0);
+            assert_eq!(recalls.kappa(-7, None, now), recalls.kappa(-8, Some("solver".into()), now), "for the whole program");
+            (recalls.kappa(-7, None, now), recalls.describe(-7, None, now).is_some())
+        };
+        assert_eq!([0.0, 0.5, 100.0].map(kappa_after), [(MAX_KAPPA, true), (2.0, true), (0.01, false)]);
+    }
+
+    #[test]
+    fn each_futile_attempt_delays_the_next_one_more() {
+        let (mut recalls, mut now) = (Recalls::default(), Instant::now());
+        let waits = [(); 3].map(|()| {
+            learn(&mut recalls, -7, Stay::ForAWhile, FUTILE, now);
+            let wait_s = (1..).find(|s| recalls.kappa(-7, None, now + Duration::from_secs(*s)) < 0.999).unwrap();
+            now += Duration::from_secs(wait_s);
+            wait_s
+        });
+        assert_eq!(waits, [51, 101, 151]);
+    }
+
+    #[test]
+    fn hidden_state_keeps_only_its_process_for_good() {
         let (mut recalls, now) = (Recalls::default(), Instant::now());
-        recalls.learn(7, Program::of(7, "client".into()), mosix_eligibility::calls::name(nix::libc::SYS_socket as _), Stay::ForAWhile, now);
-        assert!(recalls.describe(7, None, now).unwrap().contains("moving.home_network"));
+        learn(&mut recalls, -7, Stay::ForGood, FUTILE, now);
+        learn(&mut recalls, -7, Stay::ForAWhile, FUTILE, now);
+        let later = now + Duration::from_secs(24 * 3600);
+        assert_eq!([-7, -8].map(|pid| recalls.kappa(pid, Some("solver".into()), later)), [MAX_KAPPA, 0.0]);
+        assert!(recalls.describe(-7, None, later).unwrap().ends_with("until it exits"));
     }
 
     #[test]
     fn a_call_of_the_start_counts_only_when_it_is_repeated() {
-        let (mut recalls, now, comm) = (Recalls::default(), Instant::now(), Comm::from("pool"));
+        let (mut recalls, now) = (Recalls::default(), Instant::now());
         for stays in [false, true] {
-            recalls.learn(7, Program::of(7, comm), "mmap(2)".into(), Stay::IfRepeated, now);
-            assert_eq!([7, 8].map(|pid| recalls.of(pid, Some(comm), now).is_some()), [stays; 2]);
+            learn(&mut recalls, -7, Stay::IfRepeated, FUTILE, now);
+            assert_eq!([-7, -8].map(|pid| recalls.kappa(pid, Some("solver".into()), now) > 0.0), [stays; 2]);
         }
     }
 }

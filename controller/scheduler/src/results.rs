@@ -147,7 +147,7 @@ impl Results {
     pub(crate) fn trial(&self, action: &Move, comm: Comm) -> Option<Trial> {
         let pid = u32::try_from(action.key).ok()?;
         let before = *self.paces.get(&pid).filter(|_| matches!(action.rule, Rule::Balance | Rule::Together))?;
-        Some(Trial::new(Program::of(pid, comm), before))
+        Some(Trial::new(Program::of(pid, &comm), before))
     }
 
     /// Starts the evaluation of a process that has left.
@@ -163,9 +163,6 @@ impl Results {
 
     /// The known slowdown of a process that has returned home, or else that of its program.
     pub(crate) fn of_returned(&self, pid: i32, now: Instant) -> Option<&Slowdown> {
-        if let Some(recall) = self.recalls.of(pid, None, now) {
-            return Some(recall);
-        }
         let trial = self.trials.get(&pid)?;
         let own = trial.slowdown.as_ref().filter(|(_, until)| *until > now);
         own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.get(&trial.program, now))
@@ -223,7 +220,7 @@ impl Trial {
             self.baseline = Some(begin);
             return false;
         };
-        // The report is about another change. Compare for equality, because work can also decrease when a child exits.
+        // The report is about another change. Compare for equality, because the work that an older holder reports decreases when a child exits.
         if reported == baseline.last {
             return false;
         }
@@ -312,16 +309,17 @@ pub(crate) fn recall(scheduler: &Rc<Scheduler>, pid: i32, why: String) {
 /// Extra time per unit of work that a local process would need away from home, as learnt from other processes of its program.
 pub(crate) fn kappa(scheduler: &Scheduler, pid: u32, comm: Comm) -> f64 {
     let (results, now) = (scheduler.results.borrow(), Instant::now());
-    let known = results.recalls.of(pid.cast_signed(), Some(comm), now).or_else(|| results.of_returned(pid.cast_signed(), now));
-    let known = known.or_else(|| results.programs.of_process(pid, comm, now));
-    known.map_or(0.0, |slowdown| slowdown.kappa)
+    let known = results.of_returned(pid.cast_signed(), now).or_else(|| results.programs.of_process(pid, comm, now));
+    let waiting = known.map_or(0.0, |slowdown| slowdown.kappa * scheduler.measured.phases.borrow().remaining_share(pid));
+    waiting + results.recalls.kappa(pid.cast_signed(), Some(comm), now)
 }
 
-/// Like [`kappa`], for a group of this home that has returned.
-pub(crate) fn kappa_of_returned(scheduler: &Scheduler, group: u64) -> f64 {
+/// Like [`kappa`], for a group of this home that has returned. `busiest` is one of its processes.
+pub(crate) fn kappa_of_returned(scheduler: &Scheduler, group: u64, busiest: u32) -> f64 {
     let processes = scheduler.migrator.processes();
-    let root = processes.values().find(|process| process.group == group).map(|process| process.root);
-    root.and_then(|root| scheduler.results.borrow().of_returned(root, Instant::now()).map(|slowdown| slowdown.kappa)).unwrap_or(0.0)
+    let Some(root) = processes.values().find(|process| process.group == group).map(|process| process.root) else { return 0.0 };
+    let (results, now, share) = (scheduler.results.borrow(), Instant::now(), scheduler.measured.phases.borrow().remaining_share(busiest));
+    results.of_returned(root, now).map_or(0.0, |slowdown| slowdown.kappa * share) + results.recalls.kappa(root, None, now)
 }
 
 /// For `explain`: why a process stays, if it or another process of its program was slower away from home.
@@ -334,7 +332,10 @@ pub(crate) fn stays(scheduler: &Scheduler, pid: i32) -> Option<String> {
     let known = results.of_returned(pid, now).or_else(|| results.programs.of_process(pid.cast_unsigned(), comm?, now));
     let Slowdown { kappa, why } = known?;
     let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-    Some(format!("this program took {:.1} times as long away from home{why}. It leaves only if it still gains", 1.0 + kappa))
+    Some(format!(
+        "this program took {:.1} times as long away from home{why}. It leaves only if it still gains, or reads and writes much less",
+        1.0 + kappa
+    ))
 }
 
 #[cfg(test)]

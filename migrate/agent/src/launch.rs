@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use crate::files::Home;
 use crate::migration::{clocks, split};
 use crate::sys::{self, Fork};
-use crate::{init, network, recall};
+use crate::{container, init, network, recall};
 
 /// Sent by the kernel when the shim's main thread, which has started this process, ends.
 const SHIM_ENDED: Signal = Signal::SIGUSR2;
@@ -28,10 +28,11 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
     let network = File::open("/proc/self/ns/net").context("this node's network namespace")?;
     let surroundings = recall::Surroundings { site, network, patcher: Default::default() };
+    let container = container::Parts::of(&setup, surroundings.is_home())?;
     network::enter_namespace(&setup)?;
     match sys::clone_into_namespaces(surroundings.is_home()).context("cannot create the guest's namespaces")? {
         Fork::Child => {
-            let code = match init::run(control, home, setup, trees, surroundings) {
+            let code = match init::run(control, home, setup, trees, surroundings, container) {
                 Ok(()) => 0,
                 Err(error) => {
                     eprintln!("mosix-agent: {error:#}");
@@ -42,7 +43,7 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
         }
         Fork::Parent(pid) => {
             let socket = control.as_raw_fd();
-            drop((control, home));
+            drop((control, home, container));
             wait_for_init(pid, socket).context("waiting for the guest's init")
         }
     }

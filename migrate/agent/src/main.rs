@@ -21,6 +21,7 @@
 //! When a process of a guest goes on by itself, another agent joins these namespaces to run CRIU for it (`migration::split`).
 
 mod channels;
+mod container;
 mod control;
 mod files;
 mod home_memory;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::thread::Builder;
 
 use libc::c_long;
@@ -36,7 +37,7 @@ const KCMP_FILES: u64 = 2;
 pub struct Inside {
     /// Flags of `PR_SET_MDWE`: whether it may make memory executable that was writable.
     pub exec_gain: u32,
-    /// It has restricted itself with Landlock, whose rules the kernel does not tell. Not found out in containers, or away from home.
+    /// It has restricted itself with Landlock, whose rules the kernel does not tell. Not found out away from home.
     pub landlocked: bool,
     /// It handles system calls itself (`PR_SET_SYSCALL_USER_DISPATCH`).
     pub dispatches_calls: bool,
@@ -112,8 +113,8 @@ fn is_wine(pid: i32) -> bool {
 /// Helpers with the users of the processes that are asked.
 #[derive(Default)]
 struct Twins {
-    /// Programs that have ended, by user and group. A process may look into one of its own user, unless Landlock forbids it: a domain reaches only itself.
-    ended: BTreeMap<[u32; 2], Option<i32>>,
+    /// Programs that have ended, by user, group and user namespace. A process may look into one of its own user, unless Landlock forbids it: a domain reaches only itself.
+    ended: BTreeMap<[u32; 3], Option<i32>>,
     /// Whether a user has keys.
     keys: BTreeMap<u32, bool>,
 }
@@ -122,14 +123,15 @@ impl Twins {
     /// One for this process, if only Landlock can keep the two apart.
     fn of(&mut self, pid: i32, identity: &Identity, may_enter: bool) -> Option<i32> {
         let is_nested = innermost_pid(pid) != Some(pid);
-        // No process can look out of its user namespace.
-        let users = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/user")).ok();
-        if is_nested && !may_enter || users(&pid.to_string()) != users("self") {
+        if is_nested && !may_enter {
             return None;
         }
-        let spawn = || sys::spawn_true(identity.user, identity.group).ok();
+        // No process can look out of its user namespace.
+        let users = mosix_sys::container::differs(pid, "user").then(|| File::open(format!("/proc/{pid}/ns/user"))).transpose().ok()?;
+        let namespace = users.as_ref().and_then(|users| users.metadata().ok()).map_or(0, |found| found.ino() as u32);
+        let spawn = || sys::spawn_true(identity.user, identity.group, users.as_ref().map(AsFd::as_fd)).ok();
         let start = || if is_nested { in_pid_namespace_of(pid, spawn) } else { spawn() };
-        let twin = self.ended.entry([identity.user, identity.group]).or_insert_with(start).as_ref().copied()?;
+        let twin = self.ended.entry([identity.user, identity.group, namespace]).or_insert_with(start).as_ref().copied()?;
         // Who has more capabilities is out of reach, too.
         (Identity::of(twin)?.permitted & !identity.permitted == 0).then_some(twin)
     }

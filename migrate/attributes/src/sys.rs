@@ -109,24 +109,33 @@ pub(crate) fn set_file_ids(user: u32, group: u32) {
 }
 
 /// Starts `/bin/true` with these IDs, and returns its PID. `Command` would fork for that, which takes a large caller milliseconds.
-pub(crate) fn spawn_true(user: u32, group: u32) -> io::Result<i32> {
+///
+/// With `users` it runs in that user namespace, without capabilities even if the user is root there.
+pub(crate) fn spawn_true(user: u32, group: u32, users: Option<std::os::fd::BorrowedFd<'_>>) -> io::Result<i32> {
     const STACK_WORDS: usize = 1024;
     extern "C" fn child(ids: *mut libc::c_void) -> libc::c_int {
         let (program, none) = (c"/bin/true".as_ptr(), [std::ptr::null::<libc::c_char>()]);
         // SAFETY: `ids` points to the tuple below, whose thread waits. The raw calls touch no state of the C library but that thread's errno.
         unsafe {
-            let (user, group, has_failed) = *ids.cast::<(u32, u32, &AtomicBool)>();
+            let (user, group, users, has_failed) = *ids.cast::<(u32, u32, i32, &AtomicBool)>();
             // An unprivileged caller cannot drop its groups, and asks only about its own user.
             libc::syscall(libc::SYS_setgroups, 0, 0);
             if libc::syscall(libc::SYS_setgid, group) == 0 && libc::syscall(libc::SYS_setuid, user) == 0 {
-                libc::syscall(libc::SYS_execve, program, [program, none[0]].as_ptr(), none.as_ptr());
+                let enter = || {
+                    libc::syscall(libc::SYS_setns, users, libc::CLONE_NEWUSER) == 0
+                        && libc::syscall(libc::SYS_prctl, libc::PR_SET_SECUREBITS, libc::SECBIT_NOROOT) == 0
+                };
+                if users < 0 || enter() {
+                    libc::syscall(libc::SYS_execve, program, [program, none[0]].as_ptr(), none.as_ptr());
+                }
             }
             has_failed.store(true, Ordering::Relaxed);
         }
         1
     }
     let has_failed = AtomicBool::new(false);
-    let (mut ids, mut stack) = ((user, group, &has_failed), vec![0_u128; STACK_WORDS]);
+    let (mut ids, mut stack) =
+        ((user, group, users.map_or(-1, |fd| std::os::fd::AsRawFd::as_raw_fd(&fd)), &has_failed), vec![0_u128; STACK_WORDS]);
     let (all, mut mask) = (u64::MAX, 0_u64);
     // SAFETY: the child runs on its own stack with all signals blocked, so no handler runs there. This thread waits until it has executed a program
     // or exited, so the stack and the IDs outlive it. The kernel reads and writes signal sets of 8 bytes.

@@ -26,6 +26,10 @@ pub struct Terms {
     pub cpu_model: Option<[u32; 4]>,
     /// How home creates pseudo-terminals.
     pub terminals: Option<TerminalAccess>,
+    /// The group has a user namespace, so the agent and the group see different owners of a file.
+    pub is_in_container: bool,
+    /// The group uses PyTorch. Its processes may create shared memory and private sockets on the holder, and pass descriptors to each other.
+    pub is_training: bool,
 }
 
 /// The options of `devpts` that give a new pseudo-terminal its owner and mode. They are displayed as mount(8) takes them.

@@ -70,6 +70,16 @@ impl Features {
         self.has("mosix-uring")
     }
 
+    /// Dumps processes in a container without its namespaces, and restores them into a given user namespace.
+    pub fn containers(&self) -> bool {
+        self.has("mosix-container")
+    }
+
+    /// Dumps and restores an unused io_uring with a polling thread.
+    pub fn polled_rings(&self) -> bool {
+        self.has("mosix-polled-ring")
+    }
+
     /// Restores into supplied memory of which some pages come later.
     pub fn lazy(&self) -> bool {
         self.has("mosix-lazy")

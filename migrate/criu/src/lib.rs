@@ -175,12 +175,16 @@ impl Criu {
             external: request.external.to_vec(),
             ..options.complete(common_options(libc::STDOUT_FILENO, request.shell_job, log))
         };
+        let (mut env, differs) = (options.env(), |kind| mosix_sys::container::differs(request.pid, kind));
+        if (differs("mnt") || differs("user")) && !differs("pid") {
+            env.push(("CRIU_CONTAINER", "1".into()));
+        }
         let mut worker = Worker::start(&WorkerSetup {
             program: &self.path,
             inherit: &[],
             stdin: None,
             stdout: Some(images.into()),
-            env: &options.env(),
+            env: &env,
             group: None,
             clocks: spawn::other_clocks(request.pid),
         })?;

@@ -2,6 +2,9 @@
 //!
 //! The kernel shows neither the flags of a ring nor all that is registered with it, so only a ring of known origin can be reproduced. Those of libuv are
 //! recognised by their size, by an epoll instance for each, and by their past operations. CRIU checks the same on the frozen process.
+//!
+//! The libuv of Julia has a second ring with a polling thread, for file operations that Julia never submits. It moves while it is unused, and has no
+//! thread away from home (patch 0051). Its first use is a recall.
 
 use std::collections::BTreeMap;
 
@@ -21,18 +24,23 @@ const ENTRY_BYTES: usize = 64;
 const EPOLL_CTL: u8 = 29;
 /// `IORING_ENTER_GETEVENTS`.
 const GETEVENTS: u32 = 1;
-/// A flag of a task, from `linux/sched.h`.
-const PF_IO_WORKER: u64 = 0x10;
 /// Maximum number of past operations. A restore runs a no-op for each, within the downtime.
 const MAX_OPERATIONS: u32 = 1 << 20;
+
+/// Number of entries of the polled ring.
+pub const POLLED_ENTRIES: u32 = 64;
+/// The kind of that ring while it is unused.
+const UNUSED_POLLED: &str = "io_uring-unused-sqpoll";
 
 /// Sets [`Fd::odd`](crate::facts::Fd::odd) of the rings that must stay. Their mappings are removed, because they share the fate of the descriptor.
 pub(crate) fn examine(facts: &mut Facts) {
     if facts.fds.iter().all(|fd| fd.link != LINK) {
         return;
     }
+    let pid = facts.pid;
+    facts.threads.retain(|thread| !Stat::of_thread(pid, thread.tid).is_ok_and(|stat| stat.is_polling_thread()));
     // The kernel starts one when an operation cannot complete at once. It cannot be made to exit, so the process could not become a stub.
-    let is_worker = |tid| Stat::of_thread(facts.pid, tid).is_ok_and(|stat| stat.flags().is_some_and(|flags| flags & PF_IO_WORKER != 0));
+    let is_worker = |tid| Stat::of_thread(pid, tid).is_ok_and(|stat| stat.is_io_thread());
     let worker = facts.threads.iter().any(|thread| is_worker(thread.tid)).then_some("io_uring-worker");
     let obstacles = obstacles(facts.pid);
     for fd in facts.fds.iter_mut().filter(|fd| fd.link == LINK) {
@@ -41,10 +49,33 @@ pub(crate) fn examine(facts: &mut Facts) {
     }
 }
 
+pub(crate) fn admit_polled(facts: &mut Facts) {
+    facts.fds.iter_mut().for_each(|fd| drop(fd.odd.take_if(|kind| kind == UNUSED_POLLED)));
+}
+
+/// Whether the process has such a ring.
+#[must_use]
+pub fn has_polled_ring(pid: i32) -> bool {
+    fds_of(pid, LINK).any(|fd| procfs::fdinfo(pid, fd).is_ok_and(|info| has_polled_size(&info)))
+}
+
+/// Whether a descriptor is such a ring that has lost its thread in a move.
+#[must_use]
+pub fn lacks_polling_thread(tid: i32, fd: i32) -> bool {
+    procfs::fdinfo(tid, fd).is_ok_and(|info| has_polled_size(&info) && field(&info, "SqThread") == Some("-1"))
+}
+
+fn has_polled_size(info: &str) -> bool {
+    (field(info, "SqMask"), field(info, "CqMask")) == (Some("0x3f"), Some("0x7f"))
+}
+
 /// The reason why a guest's process cannot move on with its rings, if any.
 #[must_use]
 pub fn refusal(pid: i32) -> Option<Refusal> {
-    obstacles(pid).pop_first().map(|(fd, kind)| Refusal::KernelObject { fd, kind: kind.to_owned() })
+    obstacles(pid)
+        .into_iter()
+        .find(|(_, kind)| *kind != UNUSED_POLLED)
+        .map(|(fd, kind)| Refusal::KernelObject { fd, kind: kind.to_owned() })
 }
 
 /// The kinds of the rings that must stay, by descriptor.
@@ -52,9 +83,20 @@ fn obstacles(pid: i32) -> BTreeMap<i32, &'static str> {
     let rings: Vec<(i32, String)> = fds_of(pid, LINK).filter_map(|fd| Some((fd, procfs::fdinfo(pid, fd).ok()?))).collect();
     // An unused ring is judged by the others.
     let is_used = rings.iter().any(|(_, info)| number::<u32>(info, "SqHead").is_some_and(|head| head > 0));
-    let is_libuv = is_used && rings.len() <= fds_of(pid, "anon_inode:[eventpoll]").count();
+    let has_thread = |info: &str| field(info, "SqThread") != Some("-1");
+    // A guest's ring has lost its thread.
+    let is_polled = |info: &str| has_polled_size(info) && (has_thread(info) || is_guest(pid));
+    let polled = rings.iter().filter(|(_, info)| is_polled(info)).count();
+    let is_libuv =
+        (is_used || polled > 0) && 2 * polled <= rings.len() && rings.len() - polled <= fds_of(pid, "anon_inode:[eventpoll]").count();
     let maps = procfs::text(pid, "maps").unwrap_or_default();
     let examine = |(fd, info): (i32, String)| {
+        if is_libuv
+            && is_polled(&info)
+            && ["SqHead", "SqTail", "UserFiles", "UserBufs"].map(|name| number::<u32>(&info, name)) == [Some(0); 4]
+        {
+            return Some((fd, UNUSED_POLLED));
+        }
         let inode = procfs::inode_of(pid, fd);
         let is_own = |entry: &MapEntry<'_>| entry.name == LINK && entry.inode() == inode && entry.offset() == Some(SQES_OFFSET);
         let entries = procfs::maps(&maps).find(is_own).and_then(|entry| entry.addresses());
@@ -62,6 +104,10 @@ fn obstacles(pid: i32) -> BTreeMap<i32, &'static str> {
         Some((fd, obstacle(&info, is_known)?))
     };
     rings.into_iter().filter_map(examine).collect()
+}
+
+fn is_guest(pid: i32) -> bool {
+    std::path::Path::new(&format!("/proc/{pid}/root{}", mosix_sys::park::REGISTER)).exists()
 }
 
 fn fds_of(pid: i32, kind: &str) -> impl Iterator<Item = i32> {

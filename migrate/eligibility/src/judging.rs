@@ -222,9 +222,19 @@ fn judge_once(
     leave_out_stubs(&mut group, stubs);
     forget_our_own(&mut group, stubs, is_guest);
     let obstacle = but(&mut group).or_else(|| crate::outsiders::shared_file(&group));
+    if let Some(reasons) = admit_for_move(&mut group, own) {
+        return Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: false });
+    }
     let (plan, group) = conclude(group, own, before, obstacle)?;
     let Some(reasons) = group.members().find_map(seccomp_conflict) else { return Ok((plan, group.root)) };
     Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: false })
+}
+
+/// Removes from the facts what can move but cannot be saved, because only an agent recreates it: a container, and a polled io_uring. Returns the
+/// reason if the group's container cannot move.
+pub fn admit_for_move(group: &mut Group, own: &Own) -> Option<String> {
+    group.members_mut().for_each(crate::io_uring::admit_polled);
+    crate::container::admit(group, own)
 }
 
 /// Why the seccomp modes of a process forbid a move: all threads of a guest get a filter.

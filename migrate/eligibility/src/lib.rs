@@ -4,6 +4,8 @@
 //! * [`eligible`] judges these facts: movable with a plan of what must be pumped, or the reasons in words why it stays.
 //! * [`in_progress`] finds operations that a move would damage now.
 //! * [`judging`] does all this for a process.
+//! * [`container`] says which containers move.
+//! * [`program`] tells programs apart.
 //! * [`batch`] recognizes the jobs of batch systems.
 //! * [`calls`] says which system calls a process may make away from home.
 //!
@@ -15,6 +17,7 @@ pub use mosix_attributes::{amx, cpu};
 
 pub mod batch;
 pub mod calls;
+pub mod container;
 pub mod eligible;
 pub mod facts;
 pub mod hazards;
@@ -24,4 +27,5 @@ pub mod io_uring;
 pub mod judging;
 mod measured;
 mod outsiders;
+pub mod program;
 pub mod site;

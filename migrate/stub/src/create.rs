@@ -11,6 +11,7 @@ use crate::error::{AdoptError, AdoptReason};
 use crate::memory::KeptMemory;
 use crate::strip::strip;
 use mosix_sys::cgroup::Cgroup;
+use mosix_sys::procfs::Stat;
 use mosix_sys::sys::{self, SigInfo, Stop};
 use mosix_sys::tracee::{self, Failure, Injector};
 
@@ -159,7 +160,9 @@ impl Body {
         self.seize_thread(self.pid, options)?;
         loop {
             let found = mosix_sys::procfs::threads(self.pid).map_err(AdoptReason::os("reading /proc/PID/task"))?;
-            let new: Vec<i32> = found.into_iter().filter(|tid| !self.threads.contains(tid)).collect();
+            // That of an io_uring runs no calls, and exits with its ring.
+            let polls = |tid: i32| Stat::of_thread(self.pid, tid).is_ok_and(|stat| stat.is_polling_thread());
+            let new: Vec<i32> = found.into_iter().filter(|tid| !self.threads.contains(tid) && !polls(*tid)).collect();
             if new.is_empty() {
                 return Ok(());
             }

@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use mosix_sys::procfs;
 use mosix_sys::sys::{self, SyscallDispatch};
 use mosix_sys::tracee::{self, Failure, Injector};
 
@@ -30,6 +31,7 @@ pub(crate) fn strip(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), Ad
         leader.others.pop();
     }
     leave_rseq(leader)?;
+    close_polled_rings(leader)?;
     clear_memory(leader, kept)?;
     settle_in(leader)?;
     leader.base.rip = ENTRY;
@@ -57,6 +59,21 @@ fn end_thread(leader: &mut Injector, tid: i32) -> Result<(), AdoptReason> {
         Err(failure) => Err(failure.into()),
         Ok(_) => Err(AdoptReason::NotStopping { tid }),
     }
+}
+
+/// Ends the kernel's threads that poll them, when they are unmapped, too.
+fn close_polled_rings(leader: &mut Injector) -> Result<(), AdoptReason> {
+    let pid = leader.pid;
+    if procfs::threads(pid).is_ok_and(|threads| threads.len() == 1) {
+        return Ok(());
+    }
+    let is_polled =
+        |fd: &i32| procfs::fdinfo(pid, *fd).is_ok_and(|info| procfs::number::<i32>(&info, "SqThread").is_some_and(|tid| tid >= 0));
+    procfs::fds(pid)
+        .unwrap_or_default()
+        .into_iter()
+        .filter(is_polled)
+        .try_for_each(|fd| must(leader, "close", libc::SYS_close, &[fd as u64]).map(drop))
 }
 
 /// Else the kernel would write to memory that is gone, and kill the process for that.

@@ -37,6 +37,7 @@
 //!
 //! If the socket ends, or nothing comes for long, not even a `Beat`, the agent kills what it holds and ends: a guest without its home may not go on.
 
+pub mod container;
 pub mod descriptors;
 pub mod extension;
 mod framing;

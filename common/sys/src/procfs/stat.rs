@@ -90,6 +90,18 @@ impl Stat {
         self.flags().is_some_and(|flags| flags & PF_KTHREAD != 0)
     }
 
+    /// Whether the kernel has started this thread for an io_uring (`PF_IO_WORKER`). It runs no code of the program.
+    #[must_use]
+    pub fn is_io_thread(&self) -> bool {
+        self.flags().is_some_and(|flags| flags & 0x10 != 0)
+    }
+
+    /// Whether it is such a thread that polls the submissions. It exits when its ring is closed.
+    #[must_use]
+    pub fn is_polling_thread(&self) -> bool {
+        self.is_io_thread() && self.name().starts_with("iou-sqp-")
+    }
+
     /// The controlling terminal, as an `st_rdev`; 0 if there is none.
     #[must_use]
     pub fn tty(&self) -> Option<u64> {
@@ -114,6 +126,7 @@ impl Stat {
         nice: i32 = 19, "The nice value.";
         start_ticks: u64 = 22, "Start time, in clock ticks since boot.";
         end_code: u64 = 27, "End address of the program's code.";
+        start_stack: u64 = 28, "The initial stack pointer.";
         policy: i32 = 41, "The scheduling policy, a `SCHED_*` constant.";
         start_data: u64 = 45, "Start address of the program's data.";
     }

@@ -162,7 +162,7 @@ impl Programs {
                 && parent.session() == own.session()
                 && own.start_ticks()? <= parent.start_ticks()? + TICKS_PER_S;
             (is_driver && may_leave(ppid)).then_some(())?;
-            Some((executed_file(ppid).filter(|file| *file != job)?, Program::of(ppid.cast_unsigned(), parent.name().into())))
+            Some((executed_file(ppid).filter(|file| *file != job)?, Program::of(ppid.cast_unsigned(), parent.name())))
         };
         Some(Self { driver: driver(), job })
     }

@@ -188,7 +188,7 @@ impl Jobs {
             self.exited.insert(pid);
         }
         // A job that was too short to be looked at counts for all bursts with its name.
-        let is_sibling = |kind: &Kind| job.kind.as_ref().map_or(kind.uid == job.uid && kind.program.is_only(job.comm), |own| own == kind);
+        let is_sibling = |kind: &Kind| job.kind.as_ref().map_or(kind.uid == job.uid && kind.program.is_only(&job.comm), |own| own == kind);
         for (_, burst) in self.bursts.iter_mut().filter(|(kind, _)| is_sibling(kind)) {
             if job.node().is_some() {
                 burst.siblings.ended_away(job.served_s);
@@ -345,7 +345,7 @@ mod tests {
     const THERE: NodeId = NodeId(2);
 
     fn started(count: i32, now: Instant) -> (Jobs, Kind) {
-        let (mut jobs, kind) = (Jobs::default(), Kind { uid: 1000, session: 1, program: Program::of(0, "cc1".into()) });
+        let (mut jobs, kind) = (Jobs::default(), Kind { uid: 1000, session: 1, program: Program::of(0, "cc1") });
         (0..count).for_each(|pid| jobs.started(pid, 1000, "cc1".into(), now));
         jobs.all.values_mut().for_each(|job| job.kind = Some(kind.clone()));
         jobs.update(1, now);

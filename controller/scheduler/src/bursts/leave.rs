@@ -66,7 +66,7 @@ fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId,
     scheduler.log.stats.borrow_mut().placed += 1;
     let name = scheduler.node.name_of(target);
     scheduler.remember("placed", Some(pid as u64), format!("on {name} at its start, because its burst had taken the CPUs of home"));
-    let driver = scheduler.jobs.borrow().all.get(&pid).filter(|job| job.is_driver).map(|job| Program::of(pid.cast_unsigned(), job.comm));
+    let driver = scheduler.jobs.borrow().all.get(&pid).filter(|job| job.is_driver).map(|job| Program::of(pid.cast_unsigned(), &job.comm));
     let program = driver.unwrap_or_else(|| kind.program.clone());
     if scheduler.migrator.processes().contains_key(&pid) {
         let pace = Pace { demand: 1.0, work_per_s: scheduler.effective_speed() };
@@ -81,7 +81,7 @@ fn note_placed(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId,
     if jobs.unreported.is_empty() {
         spawn_local(report(scheduler.clone()));
     }
-    *jobs.unreported.entry(program.comm()).or_default() += 1;
+    *jobs.unreported.entry(program.comm().into()).or_default() += 1;
 }
 
 async fn report(scheduler: Rc<Scheduler>) {
@@ -118,6 +118,9 @@ async fn examine(scheduler: &Scheduler, pid: i32, kind: &Kind) -> Option<String>
     let examination = spawn_blocking(move || {
         if let Some(why) = mosix_eligibility::site::confinement(&[pid], &cgroups) {
             return Some(why);
+        }
+        if mosix_sys::container::differs(pid, "mnt") {
+            return Some("they run in a container, and so move only after their start".to_owned());
         }
         // This saves a scan of all processes. The shim still judges whether the job can move at all.
         if !is_due && alone(pid).is_ok_and(|facts| is_plain(&facts) && automatic(&facts, &rules, cpus).is_empty()) && !has_semaphores(pid) {

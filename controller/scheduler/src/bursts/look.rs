@@ -101,7 +101,7 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, miss_rate: f64, now: 
     let is_waking = || job.state == State::Home && Hold::find(pid).is_some_and(|hold| hold.is_asleep());
     job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') || is_waking() { 0 } else { job.asleep_looks + 1 };
     if job.kind.is_none() {
-        job.kind = Some(Kind { uid: job.uid, session: stat.session()?, program: Program::of(pid.cast_unsigned(), job.comm) });
+        job.kind = Some(Kind { uid: job.uid, session: stat.session()?, program: Program::of(pid.cast_unsigned(), &job.comm) });
     }
     let work_s = |ticks: u64| ticks as f64 / TICKS_PER_S as f64 * scheduler.speed();
     job.total_s = work_s(stat.user_ticks()? + stat.system_ticks()?);

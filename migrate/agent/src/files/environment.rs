@@ -26,7 +26,7 @@ pub(crate) fn serve(mut shim: UnixStream, home: UnixStream, state_dir: &Path) ->
     let wanted: Trees = receive(&mut shim).context("no set-up from mosix-shim")?;
     unshare(CloneFlags::CLONE_NEWNS).context("cannot create a mount namespace")?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot isolate the mounts from the node")?;
-    let layout = trees::layout(&wanted);
+    let layout = trees::layout(&wanted, None);
     let hooks = Hooks::default().with_direct(trees::direct(&layout)).with_node_cache(open_cache(state_dir));
     let environment = Environment::start(home, Path::new(WORKSHOP), layout.served(), wanted.is_root, hooks);
     Ok(environment.context("cannot serve home's directories")?.serve(shim)?)

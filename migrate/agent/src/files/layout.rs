@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mosix_protocol::agent::Tree;
-use mosix_protocol::agent::paths::{Class, Source, prefixes};
+use mosix_protocol::agent::container::Container;
+use mosix_protocol::agent::paths::{Class, Source, class_of, prefixes};
 
 /// Where the files of a mount come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +46,18 @@ impl Layout {
         for (path, origin) in wanted {
             layout.add(path, origin, &exists);
         }
+        layout
+    }
+
+    /// The same for a container, of whose paths the holder provides only those of its kernel.
+    pub(super) fn of_container(trees: &[Tree], container: &Container, exists: impl Fn(&Path) -> bool) -> Self {
+        let has = |path: &Path| container.prefixes.iter().any(|prefix| path == Path::new(prefix)) || path.starts_with("/run");
+        let mut layout = Self::new(&[Tree { path: "/".into(), is_served: true }], exists);
+        layout.0.retain(|path, origin| match origin {
+            Origin::Home => path == Path::new("/"),
+            Origin::Holder { .. } => class_of(path, libc::S_IFREG) == Class::Local && has(path),
+        });
+        layout.0.extend(trees.iter().map(|tree| (tree.path.clone().into(), Origin::Home)));
         layout
     }
 
@@ -111,6 +124,15 @@ mod tests {
     fn a_missing_mount_point_is_served_with_its_parent() {
         let layout = layout(&[("/", true), ("/usr/share/genomes/human", true)], &["/usr/share/genomes"]);
         assert_eq!(layout.served(), ["/", "/dev", "/run", "/usr/share"]);
+    }
+
+    #[test]
+    fn a_container_gets_nothing_from_the_holder_that_it_lacks_at_home() {
+        let mut container = Container::default();
+        container.prefixes = ["/proc", "/usr", "/dev/null"].map(String::from).into();
+        let layout = Layout::of_container(&[Tree { path: "/job".into(), is_served: true }], &container, |_| true);
+        let paths: Vec<_> = layout.mounts().map(|(path, _)| path.to_str().unwrap()).collect();
+        assert_eq!(paths, ["/", "/dev/null", "/job", "/proc", "/run/criu.kdat"]);
     }
 
     #[test]

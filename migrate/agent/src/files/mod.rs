@@ -10,3 +10,4 @@ mod served;
 mod trees;
 
 pub(crate) use served::{Files, Home, Replacements};
+pub(crate) use trees::enter_container;

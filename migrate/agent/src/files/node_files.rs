@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use mosix_files::Mount;
+use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::{SPILL_PARENT, Setup, SkeletonSpec, Supply};
 use nix::mount::{MsFlags, mount};
 
@@ -20,7 +21,7 @@ fn mirror() -> PathBuf {
     workshop::path("node")
 }
 
-/// Cgroups are usually there, and no tree of home hides it.
+/// Cgroups are usually there, and only a container hides it.
 const SYS: &str = "/sys";
 
 /// Images are in `STATE_DIR/images/NAME`; the caches and the images of later moves are in the same state directory.
@@ -31,8 +32,9 @@ pub(super) fn state_dir(setup: &Setup) -> Result<&Path> {
 /// Keeps the files that `setup` names reachable, and changes it to their new paths. To be called once, before home's trees are mounted.
 pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     let state_dir = state_dir(setup)?;
-    let cgroups =
-        setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new).filter(|path| !path.starts_with(SYS));
+    let is_in_container = Container::among(&setup.names)?.is_some();
+    let cgroups = setup.cgroups.iter().chain(&setup.dump_cgroups).chain([&setup.freezer]).map(Path::new);
+    let cgroups = cgroups.filter(|path| !path.starts_with(SYS)).chain(is_in_container.then_some(Path::new(SYS)));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());
     make_mirror().context("cannot create a directory for this node's files")?;
     for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu), Path::new(Mount::DEVICE)]).chain(cgroups) {
@@ -73,7 +75,7 @@ fn in_mirror(path: &Path) -> PathBuf {
 
 /// The path by which this mount namespace reaches one of these files.
 pub(crate) fn relocated(path: &str) -> String {
-    if Path::new(path).starts_with(SYS) || !mirror().exists() {
+    if !mirror().exists() || Path::new(path).starts_with(SYS) && !in_mirror(Path::new(SYS)).exists() {
         return path.to_owned();
     }
     in_mirror(Path::new(path)).to_string_lossy().into_owned()

@@ -19,6 +19,7 @@ use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_model::MigrationId;
+use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Numbers, ServedSpec, Setup, ToAgent, Trees};
 use nix::errno::Errno;
@@ -102,7 +103,7 @@ impl Files {
         }
         let served = std::mem::take(&mut setup.served);
         let (mounts, devices) = make_mounts(&served)?;
-        let (shown, layout) = (shown(&served), trees::layout(&trees));
+        let (shown, layout) = (shown(&served), trees::layout(&trees, Container::among(&setup.names)?.as_ref()));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
         let ((requests, server_fence), (mut pending_output, probe)) = (outbound::pair()?, PendingOutput::new()?);

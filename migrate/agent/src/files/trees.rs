@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use mosix_files::trees::declare_mount_points;
 use mosix_files::{Mount, is_local};
-use mosix_protocol::agent::Trees;
+use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::paths::{Class, class_of};
+use mosix_protocol::agent::{Setup, Trees};
 use nix::mount::{MntFlags, umount2};
 use nix::unistd::{chroot, fchdir};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, accessat, openat2, statx};
@@ -48,8 +49,22 @@ struct Detached<'a> {
 }
 
 /// The layout for these trees on this node.
-pub(super) fn layout(trees: &Trees) -> Layout {
-    Layout::new(&trees.folders, |path| fs::symlink_metadata(path).is_ok())
+pub(super) fn layout(trees: &Trees, container: Option<&Container>) -> Layout {
+    let exists = |path: &Path| fs::symlink_metadata(path).is_ok();
+    container.map_or_else(|| Layout::new(&trees.folders, exists), |container| Layout::of_container(&trees.folders, container, exists))
+}
+
+/// For a guest at home: makes the mounts of its container the root directory, with the guest's own processes and terminals.
+pub(crate) fn enter_container(root: OwnedFd, setup: &mut Setup) -> Result<()> {
+    super::node_files::keep(setup)?;
+    let own = ["/proc", "/dev/pts"].map(|path| clone(Path::new(path), OpenTreeFlags::AT_RECURSIVE).map(|mount| (path, mount)));
+    move_mount(&root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).context("cannot mount the container's root directory")?;
+    fchdir(&root).and_then(|()| chroot(".")).context("cannot enter the container's root directory")?;
+    for mount in own {
+        let (path, mount) = mount?;
+        move_mount(mount, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).with_context(|| format!("cannot mount {path}"))?;
+    }
+    Ok(())
 }
 
 /// This node's directories in the layout whose device number may differ from home's.

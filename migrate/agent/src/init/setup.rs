@@ -13,7 +13,8 @@ use super::seat::Seat;
 use super::{Agent, Reuse};
 use crate::channels::Channels;
 use crate::channels::terminal::TerminalChannel;
-use crate::files::{Home, Replacements};
+use crate::container::{Parts, USERS};
+use crate::files::{self, Home, Replacements};
 use crate::migration::Migration;
 use crate::network::datagrams::Datagrams;
 use crate::network::listener::Listeners;
@@ -25,11 +26,20 @@ use crate::processes::{Processes, ancestors};
 use crate::recall::{FileLayout, Recalls, Surroundings};
 
 /// Init's main function. Several steps fork, so no thread may be started.
-pub(crate) fn run(control: UnixStream, home: Home, mut setup: Setup, trees: Trees, mut surroundings: Surroundings) -> Result<()> {
+pub(crate) fn run(
+    control: UnixStream,
+    home: Home,
+    mut setup: Setup,
+    trees: Trees,
+    mut surroundings: Surroundings,
+    container: Parts,
+) -> Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     setsid()?;
     let mut layout = FileLayout::of(&setup, &trees);
     let (mut seat, mut file_ends) = Seat::create(control, home, &mut setup, trees, surroundings.is_home())?;
+    container.root.map_or(Ok(()), |root| files::enter_container(root, &mut setup))?;
+    file_ends.extend(container.users.map(|users| (USERS.to_owned(), users)));
     loop {
         let mut agent = start(seat, setup, file_ends, &mut surroundings, layout)?;
         agent.serve()?;

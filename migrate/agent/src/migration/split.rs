@@ -6,7 +6,7 @@
 
 use std::os::unix::net::UnixStream;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_criu::freezer::{Freezer, Moment};
 use mosix_eligibility::facts::descriptor_key;
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, PartSpec, Placed, ProtocolError, ServedSpec, Setup, SkeletonSpec, ToAgent};
@@ -21,6 +21,7 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use super::criu_dump;
 use crate::control::Control;
 use crate::files::node_files::{relocate_setup, relocated, relocated_skeleton};
+use crate::recall::training;
 use crate::sys::{self, Fork};
 
 /// Joins the namespaces and waits for the child that works there.
@@ -77,6 +78,7 @@ fn dump(
     images_dir: &str,
     skeleton: Option<&SkeletonSpec>,
 ) -> Result<()> {
+    ensure!(training::may_split(), "the process shares memory with the other processes of its training, and can move only with them");
     let mut beside = |moment: Moment| {
         let step = match moment {
             Moment::Before => DumpStep::Before,

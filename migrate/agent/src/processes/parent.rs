@@ -25,6 +25,7 @@ use super::ancestors::Ends;
 use super::proxies::sent_signal;
 use crate::channels::ownership;
 use crate::channels::pty;
+use crate::container::{Helper, USERS};
 use crate::migration::detach::Detach;
 use crate::migration::exec::Stopped;
 use crate::recall::supervisor;
@@ -156,7 +157,9 @@ fn orphan_guest() -> Result<()> {
 fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, resumes: &mut bool) -> Result<()> {
     mosix_attributes::oom::unprotect_self().context("cannot reset oom_score_adj")?;
     supervisor::before_restore(&ends.pipes)?;
-    let inherit: Vec<(String, BorrowedFd<'_>)> = ends.pipes.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
+    let helper = ends.pipes.iter().any(|(key, _)| key == USERS).then(Helper::start).transpose()?;
+    let inherit: Vec<_> =
+        ends.pipes.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).chain(helper.as_ref().map(Helper::for_criu)).collect();
     let request = RestoreRequest {
         images_dir: Path::new(&setup.images_dir),
         inherit: &inherit,
@@ -201,6 +204,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             ready.go(lazy, deadline, &mut on_stage)?;
         }
     }
+    drop(helper);
     // After an error the guest becomes an orphan a moment later, when this process exits.
     if setup.ppid <= 1
         && let Err(error) = orphan_guest()

@@ -1,8 +1,8 @@
 //! Held calls of the `stat` family: those that a program makes without glibc, where no patch gives them home's device and inode numbers
 //! (`mosix_attributes::file_identity`).
 //!
-//! The supervisor answers a call for a file descriptor, which stdio and Go make for each file that they read. A call with a path is a recall:
-//! only the thread itself resolves a path with its own credentials and its own `/proc/self`. So are statfs(2) and fstatfs(2), which are rare.
+//! The supervisor answers a call for a file descriptor, which stdio and Go make for each file that they read. A call with a path runs in its
+//! thread, which alone has the right credentials and `/proc/self`, and is corrected there. statfs(2) and fstatfs(2) are rare, and are recalls.
 
 use std::sync::OnceLock;
 
@@ -11,9 +11,10 @@ use mosix_attributes::file_identity::with_mounts_of;
 use mosix_eligibility::calls::{self, filter};
 use mosix_files::trees::identity::devices_of;
 use mosix_protocol::agent::{HeldCall, Stay};
-use mosix_sys::{park, procfs, sys};
+use mosix_sys::{held, park, procfs, sys};
 
-use super::notifier::{Held, Notifier};
+use super::notifier::{ERESTARTNOINTR, Held, Notifier};
+use super::{kernel_files, register, terms};
 
 /// Signals that cannot arrive during a call, and the two of glibc, whose handlers have `SA_RESTART`.
 const HARMLESS: u64 = signals(&[libc::SIGILL, libc::SIGTRAP, libc::SIGBUS, libc::SIGFPE, libc::SIGSEGV, 32, 33]);
@@ -55,7 +56,8 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
     let (fd, path) = (first as i32, read_path(call.tid, path));
     let is_for_descriptor = path.is_empty() && flags & libc::AT_EMPTY_PATH != 0 && fd >= 0;
     // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-    if is_for_descriptor && i64::from(call.number) != libc::SYS_fstatfs && restarts_held_calls(call.tid) {
+    let is_served = filter::STAT_CALLS.contains(&call.number.into()) && restarts_held_calls(call.tid);
+    if is_served && is_for_descriptor && !terms::published().is_in_container {
         let found = direct::status(&format!("/proc/{}/fd/{fd}", call.tid), form, devices()).map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) | None => libc::EBADF,
             Some(errno) => errno,
@@ -65,6 +67,18 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) -> Option<HeldCall> {
             Err(errno) => notifier.fail(call, errno),
         }
         return None;
+    }
+    if is_served && kernel_files::has_status_here(&path) {
+        // After an error nobody can read the structure.
+        let correct = || drop(direct::correct_in(call.tid, buffer, form, devices()));
+        if held::run_and_correct(call.tid, || notifier.run(call), correct).is_ok() {
+            return None;
+        }
+        if register::is_traced_by_us(call.tid) {
+            std::thread::sleep(register::INTERRUPT_DELAY);
+            notifier.fail(call, ERESTARTNOINTR);
+            return None;
+        }
     }
     // A filter of the process may kill it for the pause(2) in which it would be parked.
     if park::own_filters(call.tid) > 0 {

@@ -75,7 +75,7 @@ pub(super) fn mapping(tid: i32, fd: i32) -> Option<String> {
     let claim = || duplicate(tid, fd).and_then(|file| mosix_files::trees::claim_mapping(file.as_fd(), is_writable()));
     let may_run = match Keeper::of(&link)? {
         // Others are about to open such memory, unless it is an input.
-        keeper if path.starts_with("/dev/shm") && (keeper != Keeper::Fuse || is_writable()) => false,
+        keeper if path.starts_with("/dev/shm") && (keeper != Keeper::Fuse || is_writable() && !super::training::may_share()) => false,
         Keeper::Fuse => claim().unwrap_or(false),
         Keeper::Kernel => true,
         Keeper::FileServer => !path.is_absolute() || !is_writable(),

@@ -35,10 +35,10 @@ impl Questions {
 
     /// Returns false for another call, or the request for a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> bool {
-        if is_direct_lookup(call) {
+        if let Some(path) = direct_lookup(call) {
             // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-            let may_run =
-                self.is_local(call.tid, call.arguments[1], i64::from(call.number) == libc::SYS_openat) && restarts_held_calls(call.tid);
+            let reads = [libc::SYS_open, libc::SYS_openat].contains(&call.number.into());
+            let may_run = self.is_local(call.tid, path, reads) && restarts_held_calls(call.tid);
             // A filter of the process may kill it for the pause(2) in which it would be parked.
             return (may_run || park::own_filters(call.tid) > 0).then(|| notifier.run(call)).is_some();
         }
@@ -88,9 +88,17 @@ impl Questions {
     }
 }
 
-/// Go and static programs ask no questions, so the filter holds their lookups.
-fn is_direct_lookup(call: &Held) -> bool {
-    LOOKUP_CALLS.contains(&call.number.into()) && !buffers::touches_values(call.tid, call.number.into(), &call.arguments)
+/// Go and static programs ask no questions, so the filter holds their lookups. Returns the address of the path.
+fn direct_lookup(call: &Held) -> Option<u64> {
+    let number = call.number.into();
+    let has_directory = ![libc::SYS_open, libc::SYS_readlink, libc::SYS_access].contains(&number);
+    (LOOKUP_CALLS.contains(&number) && !buffers::touches_values(call.tid, number, &call.arguments))
+        .then_some(call.arguments[usize::from(has_directory)])
+}
+
+/// Whether stat(2) of this path may run on the holder.
+pub(super) fn has_status_here(path: &str) -> bool {
+    !path.starts_with('/') || table::subject(path, false) == Subject::Local
 }
 
 /// See [`stat_times`].
@@ -113,8 +121,7 @@ fn has_selinux() -> bool {
 }
 
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    let path =
-        read_path(call.tid, if is_direct_lookup(call) { call.arguments[1] } else { Question::of(call.number, call.arguments)?.path });
+    let path = read_path(call.tid, direct_lookup(call).or_else(|| Some(Question::of(call.number, call.arguments)?.path))?);
     // Many programs examine the machine only while they start.
     Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) })
 }

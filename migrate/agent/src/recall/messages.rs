@@ -6,8 +6,8 @@ use std::mem::offset_of;
 use libc::{cmsghdr, mmsghdr, msghdr};
 use mosix_sys::sys;
 
-use super::examine;
 use super::notifier::Held;
+use super::{examine, training};
 
 /// The kernel sends at most `UIO_MAXIOV` messages in one call.
 const MAX_MESSAGES: usize = 1024;
@@ -47,11 +47,11 @@ pub(super) fn contents(call: &Held) -> Contents {
 
 /// The object for which the call needs home, if any.
 ///
-/// Each descriptor does, even on a connection within the guest: the receiver may have been split off, or be about to be.
+/// Each descriptor does, even on a connection within the guest: the receiver may have been split off, or be about to be. A [`training`] stays whole.
 pub(super) fn object(call: &Held, has_network: bool) -> Option<String> {
     let Contents { has_descriptors, addresses } = contents(call);
     let unknown = || addresses.into_iter().find_map(|(address, length)| examine::datagram(call.tid, address, length, has_network));
-    has_descriptors.then(|| "file descriptors".to_owned()).or_else(unknown)
+    (has_descriptors && !training::may_pass_descriptors(call)).then(|| "file descriptors".to_owned()).or_else(unknown)
 }
 
 fn read(tid: i32, address: u64, length: usize) -> Vec<u8> {

@@ -29,13 +29,16 @@ mod listening;
 mod messages;
 mod node_sockets;
 pub(crate) mod notifier;
+mod polled_ring;
 mod positions;
 pub(crate) mod register;
+mod relocation;
 mod served_pipes;
 pub(crate) mod special;
 mod starts;
 pub(crate) mod supervisor;
 mod terms;
+pub(crate) mod training;
 
 use std::fs::File;
 use std::io::Read;

@@ -117,7 +117,7 @@ pub(super) fn ring() {
 }
 
 /// Whether the tracer of a thread is CRIU, or the shim, which is outside this PID namespace.
-fn is_traced_by_us(tid: i32) -> bool {
+pub(super) fn is_traced_by_us(tid: i32) -> bool {
     procfs::status(tid).is_ok_and(|status| status.tracer == 0) || is_traced_by_criu(tid)
 }
 

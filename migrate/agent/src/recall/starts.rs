@@ -12,7 +12,7 @@ use mosix_protocol::agent::{HeldCall, Stay};
 
 use super::direct_stat::devices;
 use super::notifier::{Held, Notifier};
-use super::{register, terms};
+use super::{register, relocation, terms};
 use crate::processes::LEAST_PAUSE;
 use crate::workshop::WORKSHOP;
 
@@ -25,13 +25,14 @@ pub(super) struct Starts {
     patcher: Patcher,
     /// They are loaded at the first start, when init has saved them.
     has_credits: bool,
+    relocations: relocation::Attempts,
     /// When init was last woken.
     woken: Option<Instant>,
 }
 
 impl Starts {
     pub(super) fn new(patcher: Patcher) -> Self {
-        Self { patcher, has_credits: false, woken: None }
+        Self { patcher, has_credits: false, relocations: relocation::Attempts::default(), woken: None }
     }
 
     /// Answers the call, or returns it as a recall.
@@ -52,6 +53,7 @@ impl Starts {
         if !std::mem::replace(&mut self.has_credits, true) {
             self.patcher = std::mem::take(&mut self.patcher).and_credits(Path::new(WORKSHOP));
         }
+        let is_repeated = self.relocations.take(call.tid);
         let patcher = &mut self.patcher;
         let mut has_run = false;
         let started = if needs_home {
@@ -65,8 +67,11 @@ impl Starts {
         match started {
             Ok(_) if is_home => {}
             Ok(_) if needs_home => return recall(Stay::ForAWhile),
-            // The filter misses the `stat` calls of a program that lies among the libraries. The next move gives it that program's addresses.
-            Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => return recall(Stay::IfRepeated),
+            // The filter misses the `stat` calls of a program that lies among the libraries. After a recall, the next move gives it that
+            // program's addresses.
+            Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => {
+                return if !is_repeated && self.relocations.start_again(notifier, call) { None } else { recall(Stay::IfRepeated) };
+            }
             // Other errors mean that the process was killed meanwhile.
             Err(error) if error.kind() == ErrorKind::Other => {
                 if !is_home && !has_run {

@@ -29,7 +29,10 @@ use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
 use super::notifier::{ERESTARTNOINTR, Held, Notifier};
 use super::register::{self, Ending};
-use super::{FileLayout, Surroundings, direct_stat, examine, kernel_files, messages, node_sockets, positions, served_pipes, starts, terms};
+use super::{
+    FileLayout, Surroundings, direct_stat, examine, kernel_files, messages, node_sockets, polled_ring, positions, served_pipes, starts,
+    terms, training,
+};
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::network::lookups;
 use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
@@ -196,6 +199,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, surrou
                     {
                         recall(notifier, &call, held, libc::EIO)
                     }
+                    true if is(&call, libc::SYS_io_uring_enter) => polled_ring::answer(notifier, &call),
                     true if terms::is_filtered(&call) => node_sockets::answer_filtered(notifier, &call),
                     _ if has_network && is(&call, libc::SYS_listen) => {
                         listening::wait_for_home(&call, &namespaces);
@@ -282,7 +286,7 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
         Decision::Connect => match examine::connection(tid, second, third) {
-            Some(path) if is_redirected(call, &path) => return notifier.succeed(call),
+            Some(path) if is_redirected(call, &path) || training::connect_within(call, Path::new(&path)) => return notifier.succeed(call),
             object => object,
         },
         Decision::Datagram if messages::is_one(call) => messages::object(call, has_network),
@@ -290,7 +294,10 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         Decision::Clone => examine::clone(tid, first),
         Decision::Trace => examine::trace(tid),
         Decision::Ring => (!io_uring::may_enter(tid, call.arguments)).then(String::new),
-        Decision::Bind => examine::socket_name(tid, second, third).map(|name| name.to_string()),
+        Decision::Bind => match examine::socket_name(tid, second, third) {
+            Some(examine::Name::Path(path)) if training::may_bind(call, &path) => None,
+            name => name.map(|name| name.to_string()),
+        },
     };
     let Some(object) = object else { return notifier.run(call) };
     let class = calls::find(call.number).map(|row| row.class);
@@ -301,8 +308,8 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     if Kind::of(&object, 0).is_some() {
         held.stay = Stay::IfRepeated;
     }
-    // libuv creates its rings when it starts, and they can move.
-    if i64::from(call.number) == libc::SYS_io_uring_setup {
+    // libuv creates its rings when it starts, and they can move. After its first socket, a program leaves with home's network.
+    if [libc::SYS_io_uring_setup, libc::SYS_socket].contains(&call.number.into()) {
         held.stay = Stay::IfRepeated;
     }
     recall(notifier, call, held, errno);
@@ -311,7 +318,8 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
 /// Connects the socket of a held connect(2), if the path is that of a name service.
 fn is_redirected(call: &Held, path: &str) -> bool {
     let redirect = |service| lookups::redirect(&examine::duplicate(call.tid, call.arguments[0] as i32)?, service);
-    NameService::at(Path::new(path)).is_some_and(|service| redirect(service).is_ok())
+    // In a container, the path may lead to another server than home's.
+    !terms::published().is_in_container && NameService::at(Path::new(path)).is_some_and(|service| redirect(service).is_ok())
 }
 
 fn recall(notifier: &Notifier, call: &Held, held: HeldCall, errno: i32) {

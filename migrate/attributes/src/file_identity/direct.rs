@@ -74,25 +74,38 @@ pub enum Form {
 /// # Errors
 /// Those of stat(2).
 pub fn status(path: &str, form: Form, devices: &[(u64, u64)]) -> io::Result<Vec<u8>> {
+    let path = CString::new(path)?;
+    let bytes = match form {
+        Form::Stat => sys::stat(&path)?,
+        Form::Statx { flags, mask } => sys::statx(&path, flags, mask)?,
+    };
+    Ok(corrected(bytes, form, devices))
+}
+
+/// Makes the same corrections in a structure that the kernel has written to the memory of a thread.
+///
+/// # Errors
+/// The thread has ended, or has unmapped the memory.
+pub fn correct_in(tid: i32, address: u64, form: Form, devices: &[(u64, u64)]) -> io::Result<()> {
+    let mut bytes = vec![0; if form == Form::Stat { size_of::<libc::stat>() } else { size_of::<libc::statx>() }];
+    mosix_sys::sys::read_memory(tid, address, &mut bytes)?;
+    mosix_sys::sys::write_memory(tid, address, &corrected(bytes, form, devices))
+}
+
+fn corrected(mut bytes: Vec<u8>, form: Form, devices: &[(u64, u64)]) -> Vec<u8> {
     use std::mem::offset_of;
 
     use libc::{stat, statx};
-    let path = CString::new(path)?;
-    let (mut bytes, [device_at, inode_at, block_at], encode): (_, _, fn(u64) -> u64) = match form {
-        Form::Stat => {
-            (sys::stat(&path)?, [offset_of!(stat, st_dev), offset_of!(stat, st_ino), offset_of!(stat, st_blksize)], |device| device)
-        }
-        Form::Statx { flags, mask } => {
-            let offsets = [offset_of!(statx, stx_dev_major), offset_of!(statx, stx_ino), offset_of!(statx, stx_blksize)];
-            (sys::statx(&path, flags, mask)?, offsets, as_in_statx)
-        }
+    let ([device_at, inode_at, block_at], encode): (_, fn(u64) -> u64) = match form {
+        Form::Stat => ([offset_of!(stat, st_dev), offset_of!(stat, st_ino), offset_of!(stat, st_blksize)], |device| device),
+        Form::Statx { .. } => ([offset_of!(statx, stx_dev_major), offset_of!(statx, stx_ino), offset_of!(statx, stx_blksize)], as_in_statx),
     };
     match form {
         Form::Stat => super::pipes::correct(&mut bytes, offset_of!(stat, st_mode), offset_of!(stat, st_blocks)),
         Form::Statx { .. } => super::pipes::correct(&mut bytes, offset_of!(statx, stx_mode), offset_of!(statx, stx_blocks)),
     }
     let word = |at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
-    let Some(place) = devices.iter().position(|(own, _)| encode(*own) == word(device_at)) else { return Ok(bytes) };
+    let Some(place) = devices.iter().position(|(own, _)| encode(*own) == word(device_at)) else { return bytes };
     let mark = word(block_at) as u32;
     let is_plain = place != 0 || mark == PLAIN_BLOCK_BYTES;
     let (device, inode) = if is_plain { None } else { numbers_at_home(word(inode_at)) }.unwrap_or((devices[place].1, word(inode_at)));
@@ -101,7 +114,7 @@ pub fn status(path: &str, form: Form, devices: &[(u64, u64)]) -> io::Result<Vec<
     if place == 0 {
         bytes[block_at..][..4].copy_from_slice(&block_bytes_at_home(mark).to_le_bytes());
     }
-    Ok(bytes)
+    bytes
 }
 
 /// Device and inode of the served file that has the inode number `node` here.

@@ -87,6 +87,8 @@ struct UnixSocket {
     name: Vec<u8>,
     #[prost(int32, optional, tag = "12")]
     shutdown: Option<i32>,
+    #[prost(bool, optional, tag = "15")]
+    deleted: Option<bool>,
 }
 
 /// What replaces fields of it.
@@ -113,6 +115,12 @@ struct Nameless {
     name: Vec<u8>,
     #[prost(bool, required, tag = "15")]
     deleted: bool,
+}
+
+/// Whether a socket with this path is in the private directory of Python's `multiprocessing`.
+#[must_use]
+pub fn is_pythons(path: &[u8]) -> bool {
+    path.starts_with(b"/") && path.rsplit(|byte| *byte == b'/').nth(1).is_some_and(|directory| directory.starts_with(b"pymp-"))
 }
 
 /// Has the restore from `dir` inherit the sockets in `replaced` (our number, and the inode that it had) by [`inherit_key`]. Those that are not in
@@ -152,6 +160,10 @@ pub fn replace(dir: &Path, replaced: &[(u16, u32)]) -> Result<Vec<Replaced>, Ima
             None if socket.state == CONNECTED && socket.socket_type != DATAGRAM && !socket.name.is_empty() => {
                 Nameless { name: Vec::new(), deleted: false }.encode_to_vec()
             }
+            // A restore that was given up has replaced its file. Python removes that only when it closes the socket.
+            None if socket.state == LISTENING && socket.deleted == Some(true) && is_pythons(&socket.name) => {
+                Nameless { name: socket.name.clone(), deleted: false }.encode_to_vec()
+            }
             None => Vec::new(),
         };
         // A path is written with the zero behind it.
@@ -177,8 +189,16 @@ mod tests {
 
     /// Number, type, state, name, and a field that this version does not know.
     fn record(inode: u32, socket_type: u32, state: u32, name: &str) -> FileRecord {
-        let socket =
-            UnixSocket { inode, socket_type, state, flags: 0o4002, peer: inode + 1, name: name.into(), shutdown: Some(SHUT_WRITE) };
+        let socket = UnixSocket {
+            inode,
+            socket_type,
+            state,
+            flags: 0o4002,
+            peer: inode + 1,
+            name: name.into(),
+            shutdown: Some(SHUT_WRITE),
+            deleted: None,
+        };
         let unknown = [0xf8, 0x07, 0x2a];
         FileRecord { kind: UNIX_SOCKET, id: inode, unix: Some([socket.encode_to_vec(), unknown.to_vec()].concat()) }
     }
@@ -215,6 +235,7 @@ mod tests {
             (
                 7,
                 UnixSocket {
+                    deleted: None,
                     inode: 0xffff_0003,
                     socket_type: STREAM,
                     state: CLOSED,

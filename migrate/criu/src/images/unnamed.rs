@@ -226,7 +226,12 @@ impl Unnamed {
     /// Its folder is missing, or on a file system that has no such files; or the image is malformed.
     pub fn make(&self, dir: &Path) -> io::Result<File> {
         let (head, mut image) = self.image(dir)?;
-        let mut file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(&self.folder)?;
+        let create = || OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(&self.folder);
+        let mut file = match create() {
+            // Root has no ID on a file system that a container has mounted.
+            Err(error) if error.raw_os_error() == Some(libc::EOVERFLOW) => mosix_sys::user::run_as((head.uid, head.gid), &[], create)?,
+            created => created,
+        }?;
         if head.in_pieces == Some(true) {
             file.set_len(head.bytes.ok_or(io::ErrorKind::InvalidData)?)?;
             while let Some(Piece { bytes, offset }) = record(&mut image)? {

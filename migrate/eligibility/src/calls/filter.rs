@@ -82,7 +82,7 @@ pub fn at_home() -> Vec<u8> {
     encode(program)
 }
 
-/// The program of a guest that is at home in the node's network namespace: holds only signals.
+/// The program of a guest that is at home in the node's network namespace: holds only signals, and the wake-up of a polled io_uring.
 #[must_use]
 pub fn only_signals() -> Vec<u8> {
     encode([by_architecture(vec![ALLOW]), signals(), vec![ALLOW]].concat())
@@ -90,7 +90,9 @@ pub fn only_signals() -> Vec<u8> {
 
 fn signals() -> Vec<Instruction> {
     let held = [(libc::SYS_kill, Test::Any), (libc::SYS_rt_sigqueueinfo, Test::Any), (libc::SYS_pidfd_send_signal, UNCATCHABLE)];
-    held.into_iter().flat_map(|(number, test)| for_call(number as u32, test)).collect()
+    // `IORING_ENTER_SQ_WAKEUP`: a ring that has come with the guest has no thread to wake.
+    let wake_up = (libc::SYS_io_uring_enter, Test::HasBit(3, 2));
+    held.into_iter().chain([wake_up]).flat_map(|(number, test)| for_call(number as u32, test)).collect()
 }
 
 /// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs (negative: process groups), and if it `has_network`, datagrams to addresses of the size

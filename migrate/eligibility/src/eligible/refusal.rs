@@ -34,7 +34,7 @@ pub enum Refusal {
     #[error("it waits for a file lock: try again when it has acquired and released the lock")]
     WaitsForLock,
     /// Container.
-    #[error("it runs in namespaces of its own ({}), like a container: only processes outside of containers can move", names.join(", "))]
+    #[error("it runs in namespaces of its own ({}), like a container: only unprivileged containers with just mount and user namespaces can move, and none can be saved", names.join(", "))]
     OtherNamespaces {
         /// Which differ from ours.
         names: Vec<String>,
@@ -440,6 +440,7 @@ fn kind_in_words(kind: &str) -> String {
         "pidfd" => "a PID file descriptor",
         "io_uring" => "an io_uring that is not known to be libuv's",
         "io_uring-sqpoll" => "an io_uring with a polling thread",
+        "io_uring-unused-sqpoll" => "an unused io_uring with a polling thread, which can move but cannot be saved",
         "io_uring-worker" => "an io_uring for which the kernel has started a worker thread",
         "io_uring-registered" => "an io_uring with registered files, buffers or credentials",
         "io_uring-busy" => "an io_uring with operations in flight",

@@ -12,6 +12,7 @@ pub(crate) mod guards;
 mod handles;
 pub(crate) mod homecoming;
 pub(crate) mod kept;
+mod listeners;
 pub(crate) mod mapped_stores;
 pub(crate) mod mounts;
 mod outdated;

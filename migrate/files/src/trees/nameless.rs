@@ -121,10 +121,19 @@ impl Nameless {
             .find(|(_, found)| found.is_dir())
             .ok_or(ErrorKind::NotFound)?;
         if Some(found.dev()) != trees {
-            return self.reference.open(open_path(directory)?.as_fd()).map(File::from);
+            let opened = self.reference.open(open_path(directory)?.as_fd());
+            return opened.or_else(|error| self.open_in_container().ok_or(error)).map(File::from);
         }
         rustix::fs::setxattr(directory, NEXT_TMPFILE, &self.reference.to_bytes()?, XattrFlags::empty())?;
         File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)
+    }
+
+    /// Its path may be that in a container, whose file system this process does not see there.
+    fn open_in_container(&self) -> Option<OwnedFd> {
+        let directory = Path::new(OsStr::from_bytes(&self.path)).parent()?.strip_prefix("/").ok()?;
+        let is_apart = |pid: &i32| mosix_sys::container::differs(*pid, "mnt") && !mosix_sys::container::differs(*pid, "pid");
+        let open = |pid| self.reference.open(open_path(Path::new(&format!("/proc/{pid}/root")).join(directory)).ok()?.as_fd()).ok();
+        procfs::pids().ok()?.into_iter().filter(is_apart).find_map(open)
     }
 }
 

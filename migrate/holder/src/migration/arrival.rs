@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
+use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
-use mosix_protocol::local::{MoveError, PostCopyEnd};
+use mosix_protocol::local::{Cause, MoveError, PostCopyEnd};
 use mosix_protocol::peer::FromHolder;
 use mosix_protocol::placement::Placement;
 use mosix_runtime::agent::{Agent, OwnFiles};
@@ -270,6 +271,10 @@ impl GuestTask {
 
     async fn start_agent(&mut self) -> Result<()> {
         let (node, arrival) = (self.group.node().clone(), &mut self.arrival);
+        if Container::among(&self.group.process.names)?.is_some() {
+            let is_able = node.criu.is_static() && node.criu.features().is_ok_and(|features| features.containers());
+            ensure!(is_able, MoveError::new(Cause::Unfit, "a process in a container needs the CRIU of the current package on this node"));
+        }
         files::make_dir(arrival.body.images_dir())?;
         if let Some(spec) = self.group.process.network.take() {
             let has_lanes = !node.links.all().is_empty();

@@ -15,6 +15,7 @@ use inbox::Inbox;
 use mosix_commit::{Coordinator, Sequencer};
 use mosix_eligibility::eligible::Plan;
 use mosix_protocol::agent::ToAgent;
+use mosix_protocol::agent::container::Container;
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
 use mosix_wire::capabilities::Capability;
@@ -51,6 +52,10 @@ pub(crate) struct DeputyTask {
     pub(crate) channels: Channels,
     /// Set if the group has sockets.
     pub(crate) network: Option<Network>,
+    /// Set if the group has mounts of its own.
+    pub(crate) container: Option<Container>,
+    /// It has left with an io_uring that its stub lacks, and that no checkpoint can restore.
+    pub(crate) has_polled_ring: bool,
     pub(crate) files: Files,
     pub(crate) collector: Rc<Collector>,
     pub(crate) members: Members,
@@ -133,6 +138,8 @@ impl DeputyTask {
             collector: Collector::new(events.clone(), channels.shortcut()),
             channels,
             network: None,
+            container: None,
+            has_polled_ring: false,
             files: Files::default(),
             members: Members::new(plan.members().map(|member| member.pid)),
             splits: Splits::new(origin),

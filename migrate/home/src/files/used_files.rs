@@ -103,6 +103,10 @@ async fn compare_repeatedly(home: &Home, group: u64, holder: &str) -> Result<Inf
 
 /// The changes for a stub, and whether it then shows open files. May wait for a disk.
 fn compare(used: &UsedFiles, served: &[PathBuf]) -> (ShownFiles, bool) {
+    // These paths would name other files outside of it.
+    if mosix_sys::container::differs(used.pid, "mnt") {
+        return (ShownFiles::default(), false);
+    }
     let path = |bytes: &[u8]| PathBuf::from(OsStr::from_bytes(bytes));
     let target = |link: &str| fs::read_link(format!("/proc/{}/{link}", used.pid)).unwrap_or_default();
     let fds: Vec<(i32, PathBuf)> =

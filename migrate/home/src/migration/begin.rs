@@ -3,6 +3,7 @@
 use mosix_commit::{Event as On, Input, MigrationId};
 use mosix_eligibility::eligible::{Channel, ChannelKind};
 use mosix_eligibility::facts::{Sockets, has_arrays, has_semaphores};
+use mosix_eligibility::program::Program;
 use mosix_protocol::local::MoveError;
 use mosix_runtime::sys;
 use mosix_transfer::failure::classify;
@@ -12,7 +13,7 @@ use tracing::Instrument;
 use super::{Migration, MigrationEvent};
 use crate::channels::planned::changed;
 use crate::deputy::DeputyTask;
-use crate::network::Network;
+use crate::network::{Network, users};
 use crate::{Event, MoveOrder};
 
 impl DeputyTask {
@@ -122,18 +123,24 @@ impl DeputyTask {
 
     /// Opens home's ends of the channels, before anything is frozen.
     async fn prepare(&mut self, order: &MoveOrder) -> Result<(), MoveError> {
+        self.examine_surroundings(order).await?;
         let is_first_move = self.body.is_some() || self.splits.is_splitting();
         // A guest cannot have both the network and the copy of an array.
         let may_get_network = || !self.plan.members().any(|member| has_arrays(member.pid));
         let is_configured = is_first_move && self.node.config.moving.home_network && may_get_network();
-        // Without the network, a worker's first socket is a recall.
-        let is_useful = self.body.is_some() && !order.is_checkpoint() && is_pool_with_sockets(self.plan.root.ppid) && may_get_network();
+        // Without the network, the first socket is a recall.
+        let (root, state_dir) = (&self.plan.root, &self.node.config.state_dir);
+        let expects_socket =
+            || users::contains(state_dir, &Program::of(root.pid.cast_unsigned(), &root.comm)) || is_pool_with_sockets(root.ppid);
+        let is_useful = self.body.is_some() && !order.is_checkpoint() && expects_socket() && may_get_network();
         let filter = self.apply_site_rules(order, self.plan.has_network || is_configured || is_useful).await?;
         if self.channels.stdio().is_none() {
             let failed = |error: anyhow::Error| {
                 if is_closed(&error) { changed() } else { classify(&error).context("cannot open the file descriptors of the process") }
             };
-            self.channels.open(&self.plan, &self.node.config.moving.sockets, self.events.clone()).map_err(failed)?;
+            // A container may lack these sockets of home.
+            let sockets = if self.container.is_some() { &[][..] } else { &self.node.config.moving.sockets };
+            self.channels.open(&self.plan, sockets, self.events.clone()).map_err(failed)?;
             self.files.open(&self.plan, &self.node, self.events.clone(), self.collector.clone()).map_err(failed)?;
             self.splits.channels_are_open(&mut self.plan, self.channels.stdio_mut());
         }

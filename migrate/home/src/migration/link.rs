@@ -4,10 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use mosix_commit::MigrationId;
+use mosix_protocol::agent::Tree;
+use mosix_protocol::agent::container::Container;
 use mosix_protocol::local::FromShim;
-use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Offer, Opening, ToHolder};
+use mosix_protocol::peer::{AfterTrees, FromHolder, Lease, MAX_MESSAGE_BYTES, Offer, Opening, ToHolder, TreeMark};
 use mosix_protocol::placement::Placement;
 use mosix_protocol::sender::{Queue, Sender, channel};
 use mosix_protocol::subject::Subject;
@@ -144,6 +146,9 @@ async fn connect(
 ) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
     let (node, group) = (&home.node, offer.stamp.group);
     node.shared_connections.remove_route(target, group);
+    if let Some(container) = Container::among(&offer.process.names)?.filter(|_| target != node.identity.name()) {
+        return Ok((Box::new(offer_container(node, target, offer, &container, holder).await?), None));
+    }
     let mounts = placement.unstarted.as_ref().and_then(|_| mosix_sys::procfs::mountinfo("self").ok());
     placement.trees = mounts.as_ref().and_then(|mounts| home.recent_trees.get(target, mounts, Instant::now()));
     let own = if placement.trees.is_none() { Some(trees::own(node, &home.trees, target).await?) } else { None };
@@ -192,6 +197,22 @@ async fn connect(
         None => frame::write_frame(&mut stream, &Opening::Offer(offer)).await?,
     }
     Ok((stream, route))
+}
+
+/// A container shares no directory with its holder, so none is compared.
+async fn offer_container(node: &Node, target: &str, mut offer: Offer, container: &Container, holder: &Cell<Negotiated>) -> Result<Stream> {
+    let mut stream = connect_to_shim(node, target, Subject::Offer, offer.stamp.group).await?;
+    let (capabilities, started) = (Capabilities::of(&stream), Instant::now());
+    ensure!(capabilities.has(Capability::Containers), "{target} is too old for a process in a container: update it");
+    holder.set(Negotiated { capabilities, has_placement: false });
+    frame::write_frame(&mut stream, &Opening::Trees(Vec::new())).await?;
+    let marks = frame::read_frame::<Vec<TreeMark>>(&mut stream, MAX_MESSAGE_BYTES);
+    tokio::time::timeout(node.config.connect_timeout(), marks).await.with_context(|| format!("{target} does not answer"))??;
+    offer.clocks = offer.clocks.again().after(started.elapsed());
+    let served = std::iter::once("/").chain(container.aliases.iter().map(String::as_str));
+    let trees = served.map(|path| Tree { path: path.to_owned(), is_served: true }).collect();
+    frame::write_frame(&mut stream, &AfterTrees::Offer(Box::new(offer), trees)).await?;
+    Ok(stream)
 }
 
 async fn relay(

@@ -25,6 +25,7 @@ pub(crate) mod recent;
 mod requests;
 pub(crate) mod site_rules;
 mod state;
+mod surroundings;
 
 pub(crate) use holder::Holder;
 pub(crate) use state::Migration;

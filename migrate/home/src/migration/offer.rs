@@ -72,7 +72,11 @@ impl DeputyTask {
                 age_s: info.born.elapsed().as_secs_f64(),
                 share: self.share_after(order, &info),
                 network: self.network.as_ref().map(Network::identity),
-                names: if self.network.is_some() { crate::network::names() } else { Vec::new() },
+                names: match &self.container {
+                    Some(container) => vec![container.to_name()],
+                    None if self.network.is_some() => crate::network::names(),
+                    None => Vec::new(),
+                },
             },
         })
     }

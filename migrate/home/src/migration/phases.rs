@@ -109,7 +109,7 @@ impl DeputyTask {
             served.left_without_memory.set(placement.precedes_program || tokio::task::spawn_blocking(examine).await.unwrap_or(false));
         }
         // Packets pass no gate, and a guest with sockets has mounts of its own.
-        if !served.may_share() || self.network.is_some() {
+        if !served.may_share() || self.network.is_some() || self.container.is_some() {
             return None;
         }
         self.home.offered.add(id, destination, served);

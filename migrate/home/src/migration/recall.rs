@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use mosix_eligibility::judging::parent_of;
+use mosix_eligibility::program::Program;
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::local::{Cause, FromShim, MoveError};
 use mosix_protocol::peer::Opening;
@@ -16,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::order::Goal;
 use crate::deputy::DeputyTask;
+use crate::network::users;
 use crate::processes::orphans::Sessions;
 use crate::processes::split::{SplitRequest, split_and_move};
 use crate::{Event, MoveOrder, request_to_come_home};
@@ -124,6 +126,11 @@ impl DeputyTask {
         match step {
             Step::Begun(HeldCall { text, stay, .. }) => {
                 tracing::info!(pid, "process is recalled by {text}");
+                if text == "socket(2)"
+                    && let Err(error) = users::add(&self.node.config.state_dir, &Program::of(pid.cast_unsigned(), &self.plan.root.comm))
+                {
+                    tracing::warn!(pid, "its next socket is a recall, too, because the state directory cannot be written: {error}");
+                }
                 let request = request_to_come_home(&self.node, &self.info.borrow(), ANY_EPOCH).id;
                 self.node.scheduler.tell(FromShim::Recalled { pid, request, call: text, stay });
             }

@@ -63,6 +63,10 @@ async fn drops_more_than(before: Option<PacketFilter>) -> bool {
     spawn_blocking(PacketFilter::recent).await.is_ok_and(|now| now.drops_outgoing || now.drops_incoming && !before.drops_incoming)
 }
 
+fn uses_pytorch(pid: i32) -> bool {
+    mosix_sys::procfs::text(pid, "maps").is_ok_and(|maps| maps.contains("/libtorch_python.so"))
+}
+
 impl DeputyTask {
     /// Refuses a move away that would break a rule, and sets the terms of a first move. Returns the packet filter if the group `wants_network`.
     pub(super) async fn apply_site_rules(&self, order: &MoveOrder, wants_network: bool) -> Result<PacketFilter, MoveError> {
@@ -90,6 +94,8 @@ impl DeputyTask {
             terms.filters_incoming = filter.drops_incoming;
             terms.cpu_model = Some(mosix_attributes::cpu::model());
             terms.terminals = TerminalAccess::here();
+            terms.is_in_container = self.container.is_some();
+            terms.is_training = self.plan.members().any(|member| uses_pytorch(member.pid));
             (terms.allowed, terms.withheld) = (Some(order.request.needs), order.request.needs.lacks(self.node.features));
             body.attributes().set_terms(terms);
         }

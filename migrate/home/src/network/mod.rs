@@ -5,6 +5,7 @@
 
 mod service;
 mod tunnels;
+pub(crate) mod users;
 
 use std::time::Duration;
 

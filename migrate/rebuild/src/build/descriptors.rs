@@ -51,7 +51,9 @@ impl Table {
         for descriptor in &process.descriptors {
             let key = Key::File(descriptor.file);
             missing.insert(key);
-            if sys::is_same_description((shim, files.get(key)?.as_raw_fd()), (pid, descriptor.fd)) {
+            if !tree.file(descriptor.file)?.is_polled_ring()
+                && sys::is_same_description((shim, files.get(key)?.as_raw_fd()), (pid, descriptor.fd))
+            {
                 self.kept.insert(descriptor.fd);
                 self.sources.insert(key, descriptor.fd);
             }
@@ -65,7 +67,12 @@ impl Table {
         let (rings, others): (Vec<Key>, Vec<Key>) = missing.into_iter().partition(is_ring);
         let mut received = pass(stub, &others.iter().map(|key| Ok(files.get(*key)?.as_raw_fd())).collect::<Result<Vec<_>>>()?)?;
         for ring in &rings {
-            received.push(pass_ring(stub, process, files.get(*ring)?).context("the stub cannot take its io_uring")?);
+            received.push(match ring {
+                Key::File(id) if tree.file(*id)?.is_polled_ring() => {
+                    create_polled_ring(stub).context("the stub cannot create its io_uring")?
+                }
+                _ => pass_ring(stub, process, files.get(*ring)?).context("the stub cannot take its io_uring")?,
+            });
         }
         let taken: BTreeSet<i32> = own.iter().chain(&targets).chain(&received).copied().collect();
         let mut spare = (0..).filter(|fd| !taken.contains(fd));
@@ -178,6 +185,19 @@ fn pass_ring(stub: &mut Thread, process: &Process, ring: &File) -> Result<i32> {
     });
     let _ = lender.kill().and_then(|()| lender.wait());
     taken
+}
+
+/// As libuv creates it on Linux 6.6 and later.
+fn create_polled_ring(stub: &mut Thread) -> Result<i32> {
+    /// `IORING_SETUP_SQPOLL` and `IORING_SETUP_NO_SQARRAY`.
+    const FLAGS: u64 = 1 << 1 | 1 << 16;
+    const IDLE_MS: u64 = 10;
+    const ENTRIES: u64 = 64;
+    // `struct io_uring_params`.
+    let mut parameters = [0; 15];
+    (parameters[1], parameters[2]) = (FLAGS, IDLE_MS);
+    let parameters = stub.words(&parameters);
+    Ok(stub.call(syscall!(SYS_io_uring_setup, ENTRIES, parameters))? as i32)
 }
 
 /// The process must do this itself: a signalfd in a set reports the signals of the process that has added it.

@@ -142,6 +142,14 @@ pub(crate) fn open(tree: &Tree, mut sources: Sources<'_>) -> Result<Opened> {
         });
         for descriptor in &process.descriptors {
             let file = tree.file(descriptor.file)?;
+            // The stub creates it, because its thread belongs to the creator.
+            if let Some(ring) = file.uring.as_ref().filter(|_| file.is_polled_ring()) {
+                ensure!(ring.entries.iter().all(|byte| *byte == 0), "it has used an io_uring that has a polling thread");
+                let is_shared =
+                    tree.processes.iter().any(|other| other.pid != process.pid && other.descriptors.iter().any(|it| it.file == file.id));
+                ensure!(!is_shared, "its processes share an io_uring that has a polling thread");
+                continue;
+            }
             let is_known = opened.files.contains_key(&Key::File(file.id)) || donated.contains(&file.id);
             if is_known || sources.channels.provide(tree, sources.carried, (process.pid, descriptor.fd), file, &mut opened)? {
                 continue;

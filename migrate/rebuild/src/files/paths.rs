@@ -9,9 +9,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use mosix_criu::images::unnamed;
+use mosix_criu::images::{processes_in, unnamed};
 use mosix_files::trees::nameless;
-use mosix_sys::fd_table;
+use mosix_sys::{container, fd_table};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::thread::{CapabilitySet, CapabilitySets, Gid, capabilities, set_capabilities, set_thread_groups};
 
@@ -25,7 +25,20 @@ pub(crate) struct Nameless(BTreeMap<Vec<u8>, File>);
 impl Nameless {
     /// Opens deleted files and shared semaphores, and edits the images for them.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
-        let (recorded, shim) = (nameless::recorded(dir)?, fd_table::own().cast_unsigned());
+        let shim = fd_table::own().cast_unsigned();
+        let Some(member) = processes_in(dir)?.into_iter().find(|pid| container::differs(*pid, "mnt")) else {
+            return Self::open_for(dir, shim);
+        };
+        on_thread(|| {
+            let images = File::open(dir)?;
+            container::enter_root(member)?;
+            nix::unistd::fchdir(images)?;
+            Self::open_for(Path::new("."), shim)
+        })
+    }
+
+    fn open_for(dir: &Path, shim: u32) -> Result<Self> {
+        let recorded = nameless::recorded(dir)?;
         let original = |inode, path: &[u8]| recorded.iter().find(|file| file.inode == inode && file.path == path)?.open(None).ok();
         let deleted = unnamed::open_or_make_all(dir, shim, original)?;
         let mut all: BTreeMap<_, _> =
@@ -40,6 +53,7 @@ impl Nameless {
 
 pub(super) fn open_all(tree: &Tree, process: &Process, keys: &BTreeSet<Key>, sources: &Sources<'_>) -> Result<Vec<(Key, File)>> {
     let open_each = || {
+        container::enter_root(process.pid)?;
         let user = User::enter(process)?;
         let open = |key: &Key| {
             let (Key::File(id) | Key::Mapped(id, _)) = *key else { return Err(anyhow!("{key:?} has no path")) };
@@ -52,7 +66,11 @@ pub(super) fn open_all(tree: &Tree, process: &Process, keys: &BTreeSet<Key>, sou
         };
         keys.iter().map(open).collect()
     };
-    let work = || sources.locks.map_or_else(open_each, |locks| locks.unguarded(open_each));
+    on_thread(|| sources.locks.map_or_else(open_each, |locks| locks.unguarded(open_each)))
+}
+
+/// For work that changes the IDs or the root directory of its thread.
+fn on_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, work)?.join().map_err(|_| anyhow!("a thread has panicked"))?
     })

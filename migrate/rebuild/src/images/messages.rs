@@ -78,7 +78,7 @@ messages! {
     Terminal { 3 flags: i32 = int32; }
     TerminalInfo { 8 device: u32 = uint32; }
     Pidfd { 3 flags: i32 = int32; 4 pid: i32 = int32; }
-    Uring { 4 inode: u64 = uint64; }
+    Uring { 4 inode: u64 = uint64; 8 entries: Vec<u8> = bytes; }
     Epoll { 2 flags: i32 = int32; 4 entries: Vec<EpollEntry> = message repeated; }
     EpollEntry { 2 fd: i32 = int32; 3 events: u32 = uint32; 4 data: u64 = uint64; }
     UnixSocket {
@@ -95,5 +95,12 @@ messages! {
         3 send_timeout_s: u64 = uint64; 4 send_timeout_us: u64 = uint64; 5 receive_timeout_s: u64 = uint64; 6 receive_timeout_us: u64 = uint64;
         7 reuses_address: bool = bool; 9 low_water_mark: i32 = int32; 11 passes_credentials: bool = bool; 16 filter: Vec<u64> = fixed64 repeated;
         19 keeps_alive: bool = bool; 100 more: Vec<i32> = int32 repeated;
+    }
+}
+
+impl File {
+    /// Whether it is libuv's io_uring with a polling thread, whose entries take one page.
+    pub(crate) fn is_polled_ring(&self) -> bool {
+        self.uring.as_ref().is_some_and(|ring| ring.entries.len() == 4096)
     }
 }

@@ -9,16 +9,25 @@ use super::{ALLOW, ARCH, HOLD, IF_EQUAL, Instruction, JUMP, LOAD, NATIVE_ARCH, N
 pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
 /// The calls that describe a file system.
 pub const STATFS_CALLS: &[i64] = &[libc::SYS_statfs, libc::SYS_fstatfs];
-/// Further calls whose second argument may be a path in `/proc` or `/sys`.
-pub const LOOKUP_CALLS: &[i64] = &[libc::SYS_openat, libc::SYS_readlinkat, libc::SYS_faccessat, libc::SYS_faccessat2];
+/// Further calls with a path, which may be in `/proc` or `/sys`.
+pub const LOOKUP_CALLS: &[i64] = &[
+    libc::SYS_openat,
+    libc::SYS_readlinkat,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    libc::SYS_open,
+    libc::SYS_readlink,
+    libc::SYS_access,
+];
 
 /// Offsets of the halves of `instruction_pointer` in `struct seccomp_data`.
 const ADDRESS_LOW: u32 = 8;
 const ADDRESS_HIGH: u32 = 12;
 
 /// Upper halves of the addresses at which the kernel loads programs and no libraries: those linked for a fixed address, and position-independent
-/// ones with a loader (`ELF_ET_DYN_BASE` and up to 32 random bits of the page number). These ranges also cover programs that are started later.
-const PROGRAMS: [(u32, u32); 2] = [(0, 0), (0x5555, 0x6555)];
+/// ones with a loader (`ELF_ET_DYN_BASE` and up to 32 random bits of the page number). The agent starts all others
+/// [again](mosix_sys::held::execute_again) in the range between these. The ranges also cover programs that are started later.
+const PROGRAMS: [(u32, u32); 3] = [(0, 0), (0x2aaa, 0x3aab), (0x5555, 0x6555)];
 /// Maximum number of further ranges. With more, all these calls are held.
 const MAX_RANGES: usize = 256;
 

@@ -96,10 +96,7 @@ impl AsFd for Found {
 
 impl Calls {
     pub(super) fn new(folders: &[PathBuf], rights: Rights, held: Arc<Held>, own: Vec<i32>) -> Self {
-        let open = |folder: &PathBuf| {
-            let root = rustix::fs::open(folder, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
-            Some((folder.clone(), root))
-        };
+        let open = |folder: &PathBuf| Some((folder.clone(), rights.open_directory(folder).ok()?));
         let mut roots: Vec<_> = folders.iter().filter_map(open).collect();
         // The innermost first.
         roots.sort_by_key(|(folder, _)| std::cmp::Reverse(folder.as_os_str().len()));
@@ -554,6 +551,10 @@ impl Calls {
     fn make_new(&self, entry: &Entry, new: &New, umask: u32) -> Result<Attributes> {
         let (folder, name) = (self.find(&entry.folder)?, name_of(entry)?);
         with_umask(umask, || match new {
+            // This comes from bind(2), because mknod(2) is a recall.
+            New::Node { mode, .. } if mode & libc::S_IFMT == libc::S_IFSOCK => {
+                super::listeners::create(folder.as_fd(), name, *mode, &self.owner.held)
+            }
             New::Node { mode, device } => {
                 let kind = FileType::from_raw_mode(*mode);
                 rustix::fs::mknodat(&folder, name, kind, Mode::from_raw_mode(*mode), (*device).into())

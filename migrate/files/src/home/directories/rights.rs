@@ -6,8 +6,13 @@
 //! Root's processes can change their user, so the guest's kernel caches no names for them. That costs some µs per lookup.
 
 use std::cell::RefCell;
+use std::hash::{Hash, Hasher};
 use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
 
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
@@ -38,7 +43,25 @@ struct Credentials {
 
 /// What the processes of a group may do at home.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Rights(Vec<Credentials>);
+pub struct Rights(Vec<Credentials>, Option<Root>);
+
+/// The root directory of a container.
+#[derive(Debug, Clone)]
+struct Root(Arc<OwnedFd>);
+
+impl PartialEq for Root {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Root {}
+
+impl Hash for Root {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        Arc::as_ptr(&self.0).hash(state);
+    }
+}
 
 impl Rights {
     /// Of these processes, or of their stubs, which keep them.
@@ -51,7 +74,22 @@ impl Rights {
             let status = mosix_sys::procfs::text(pid.cast_unsigned(), "status").unwrap_or_default();
             all.extend(credentials(&status).filter(|found| !all.contains(found)));
         }
-        if all.is_empty() { Err(io::Error::from_raw_os_error(libc::ESRCH)) } else { Ok(Self(all)) }
+        // Without the root directory of a living member, a container would get home's.
+        let with_root = |pid: &i32| {
+            let is_in_container = mosix_sys::container::differs(*pid, "mnt");
+            let root = rustix::fs::open(format!("/proc/{pid}/root"), DIRECTORY, Mode::empty()).ok()?;
+            Some(is_in_container.then(|| Root(Arc::new(root))))
+        };
+        let root = pids.iter().find_map(with_root).filter(|_| !all.is_empty());
+        root.map(|root| Self(all, root)).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
+    }
+
+    /// Opens the top of a served tree.
+    pub(super) fn open_directory(&self, path: &Path) -> rustix::io::Result<OwnedFd> {
+        match &self.1 {
+            None => rustix::fs::open(path, DIRECTORY, Mode::empty()),
+            Some(Root(root)) => rustix::fs::openat2(root, path, DIRECTORY, Mode::empty(), ResolveFlags::IN_ROOT),
+        }
     }
 
     /// As whom to act for this user, who claims these supplementary groups.
@@ -71,6 +109,7 @@ impl Rights {
 }
 
 const NOBODY: u32 = 65534;
+const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The effective one.
 fn first(ids: &[u32]) -> u32 {
@@ -124,7 +163,7 @@ mod tests {
 
     fn rights(uids: [u32; 4], gids: [u32; 4], groups: &str) -> Rights {
         let four = |ids: [u32; 4]| ids.map(|id| id.to_string()).join("\t");
-        Rights(vec![credentials(&format!("Name:\tx\nUid:\t{}\nGid:\t{}\nGroups:\t{groups} \n", four(uids), four(gids))).unwrap()])
+        Rights(vec![credentials(&format!("Name:\tx\nUid:\t{}\nGid:\t{}\nGroups:\t{groups} \n", four(uids), four(gids))).unwrap()], None)
     }
 
     #[test]

@@ -1,0 +1,36 @@
+//! Unprivileged containers move with their files and ID maps, and gain no rights. The scenarios are in `containers.sh`.
+
+use std::process::Command;
+
+use crate::bed::{Bed, NO_REBUILD, criu_has};
+use crate::scenario::Scenario;
+
+fn run(scenario: &str, settings: &[&str]) {
+    let as_user = ["--reuid", "4242", "--regid", "4242", "--clear-groups", "bwrap", "--dev-bind", "/", "/", "true"];
+    let has_bubblewrap = Command::new("setpriv").args(as_user).status().is_ok_and(|status| status.success());
+    if !(has_bubblewrap && pvm_bench::cluster::find_criu().is_ok() && criu_has("mosix-container")) {
+        return println!("skipped: needs root, bubblewrap with unprivileged user namespaces, and a CRIU with patch 0050");
+    }
+    let Some(bed) = Bed::boot_for_sockets(&format!("ct-{scenario}{}", settings.len()), 3, settings) else { return };
+    Scenario::start(&bed, scenario, include_str!("containers.sh"), &[scenario]).finish();
+}
+
+#[test]
+fn lab_a_container_keeps_its_files_and_ids() {
+    run("view", &[]);
+}
+
+#[test]
+fn lab_a_container_keeps_its_files_and_ids_as_a_guest_at_home() {
+    run("view", &[NO_REBUILD]);
+}
+
+#[test]
+fn lab_a_pool_in_a_container_moves_apart() {
+    run("pool", &[]);
+}
+
+#[test]
+fn lab_a_container_stays_if_it_would_gain_rights() {
+    run("refusals", &[]);
+}
