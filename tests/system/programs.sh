@@ -146,7 +146,7 @@ int main(void) {
     struct io_uring_params params = {.flags = IORING_SETUP_SQPOLL, .sq_thread_idle = 10}, plain = {0};
     int ring = syscall(SYS_io_uring_setup, 64, &params);
     mmap(0, 256 * 64, PROT_READ | PROT_WRITE, MAP_SHARED, syscall(SYS_io_uring_setup, 256, &plain), IORING_OFF_SQES);
-    epoll_create1(0);
+    epoll_ctl(epoll_create1(0), EPOLL_CTL_ADD, ring, &(struct epoll_event){EPOLLIN});
     char *queues = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, ring, IORING_OFF_SQ_RING);
     struct io_uring_sqe *entries = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, ring, IORING_OFF_SQES);
     for (unsigned i = 0; i < 64; i++) WORD(sq_off.array + 4 * i) = i;
@@ -167,7 +167,11 @@ END
         pid=$!
         creates ready
         refused 'cannot be saved' mosixctl park $pid
-        for node in $way; do move $pid $node; done
+        for node in $way; do
+            move $pid $node
+            # Older kernels cannot create the ring for a stub.
+            exits 1 grep 'not_rebuilt": "' <(grep -v 'cannot create its io_uring\|max_freeze_ms' "$here.said")
+        done
         touch go
         ends
         [ "$(cat guest.out)" = abc ]

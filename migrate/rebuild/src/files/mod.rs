@@ -204,6 +204,9 @@ fn check_epoll(tree: &Tree, process: &Process, opened: &Opened) -> Result<()> {
         let (trial, mut seen) = (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?, BTreeSet::new());
         for entry in &set.entries {
             let id = process.file_at(entry.fd).filter(|_| seen.insert(entry.fd)).context("its epoll set has a closed descriptor")?;
+            if tree.file(id)?.is_polled_ring() {
+                continue;
+            }
             let file = opened.get(Key::File(id))?;
             ensure!(trial.add(file, EpollEvent::empty()).and_then(|()| trial.delete(file)).is_ok(), "its epoll set has a regular file");
         }
