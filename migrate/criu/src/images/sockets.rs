@@ -235,7 +235,7 @@ mod tests {
             (
                 7,
                 UnixSocket {
-                    deleted: None,
+                    deleted: Some(false),
                     inode: 0xffff_0003,
                     socket_type: STREAM,
                     state: CLOSED,
