@@ -18,7 +18,8 @@ use mosix_policy::{
     Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Window, decide, swap_back,
 };
 use mosix_probe::ProcessSample;
-use mosix_protocol::local::Guest;
+use mosix_protocol::local::{Cause, Guest, MoveError};
+use mosix_wire::control::Moved;
 use rand::{RngCore, SeedableRng};
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -349,7 +350,7 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
         // Another target may have its files.
         Ok(plan) if is_known_to_lack(scheduler, who, plan.root.pid, plan.connected_descriptors(), action.target).await => {}
         Ok(_) if observes(scheduler) => observe(scheduler, &action),
-        Ok(plan) => match reserve_and_migrate(scheduler, plan.root.pid, plan.root.comm, action.target, request).await {
+        Ok(plan) => match migrate_native(scheduler, &plan, action.target, request).await {
             Ok(moved) => {
                 gain.into_iter().for_each(|gain| gain.begin(scheduler, moved.pid, moved.freeze_ms / 1000.0));
                 scheduler.backoff.pinned.borrow_mut().remove(&action.key);
@@ -360,6 +361,21 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
         },
     }
     answered(scheduler, action.key);
+}
+
+/// Moves a process. The commands of a looping script often open or close a pipe during the move, so that move is repeated at once.
+async fn migrate_native(scheduler: &Scheduler, plan: &Plan, target: NodeId, mut request: Request) -> Result<Moved, MoveError> {
+    const SCRIPT_RETRIES: u32 = 15;
+    let is_script = scheduler.measured.scripts.borrow().is_charged(plan.root.pid.cast_unsigned());
+    let mut retries = if is_script { SCRIPT_RETRIES } else { 0 };
+    loop {
+        match reserve_and_migrate(scheduler, plan.root.pid, plan.root.comm.clone(), target, request.clone()).await {
+            Err(error) if retries > 0 && error.is_transient && error.cause != Cause::Refused => retries -= 1,
+            result => return result,
+        }
+        // The target may still be releasing the reservation with the last ID.
+        request.id = request.id.wrapping_add(1 << 32);
+    }
 }
 
 /// Asks the home of a guest to move it, or one of its processes.

@@ -148,7 +148,9 @@ fn charge_scripts(scheduler: &Scheduler, sample: &mut Sample) {
 }
 
 fn update_phases(scheduler: &Scheduler, sample: &Sample) {
-    let busy = sample.processes.iter().filter(|process| wants_a_cpu(process));
+    // Only guests at home matter here.
+    let has_own_guests = scheduler.migrator.guests().values().any(|guest| guest.home == scheduler.node.identity.name());
+    let busy = sample.processes.iter().filter(|process| wants_a_cpu(process) && (has_own_guests || !process.nested));
     let has_moved = |process: &ProcessSample| process.nested || scheduler.history(process.pid.cast_signed()).is_some();
     scheduler.measured.phases.borrow_mut().update(busy.map(|process| (process, has_moved(process))), crate::phases::calls);
 }

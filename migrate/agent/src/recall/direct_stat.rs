@@ -101,12 +101,13 @@ pub(super) fn read_path(tid: i32, address: u64) -> String {
 }
 
 pub(super) fn restarts_held_calls(tid: i32) -> bool {
-    procfs::text(tid, "status").ok().and_then(|status| procfs::hex(&status, "SigCgt")).is_some_and(restarts_calls)
+    let masks = |status: String| procfs::hex(&status, "SigCgt").zip(procfs::hex(&status, "SigBlk"));
+    procfs::text(tid, "status").ok().and_then(masks).is_some_and(|(caught, blocked)| restarts_calls(caught, blocked))
 }
 
-/// Whether the handlers for the `caught` signals are known to restart an interrupted call.
-fn restarts_calls(caught: u64) -> bool {
-    caught & !HARMLESS == 0 || caught & OF_GO == OF_GO
+/// Whether the handlers for the `caught` signals are known to restart an interrupted call. A `blocked` signal interrupts none.
+fn restarts_calls(caught: u64, blocked: u64) -> bool {
+    caught & !blocked & !HARMLESS == 0 || caught & OF_GO == OF_GO
 }
 
 #[cfg(test)]
@@ -116,6 +117,8 @@ mod tests {
     #[test]
     fn only_known_handlers_restart_calls() {
         let (rust, go, bash) = (0x440, 0xffff_fffd_7fc1_feff, 0x4b81_7efb);
-        assert_eq!([0, rust, go, bash, signals(&[libc::SIGALRM])].map(restarts_calls), [true, true, true, false, false]);
+        let alarm = signals(&[libc::SIGALRM]);
+        assert_eq!([0, rust, go, bash, alarm].map(|caught| restarts_calls(caught, 0)), [true, true, true, false, false]);
+        assert_eq!([go, bash, alarm].map(|caught| restarts_calls(caught, alarm)), [true, false, true]);
     }
 }
