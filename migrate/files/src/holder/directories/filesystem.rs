@@ -385,6 +385,7 @@ impl Filesystem for TreeSystem {
             // The mount does not allow it; less than that would be taken for the end of the file.
             return reply.error(Errno::EIO);
         }
+        lock(&self.0.names).used(node.0, handle.0);
         if let Some(bytes) = self.0.take_contents((node.0, handle.0), offset, size) {
             return reply.data(&bytes);
         }
@@ -407,6 +408,7 @@ impl Filesystem for TreeSystem {
         reply: ReplyWrite,
     ) {
         let (user, tid) = (self.0.user_with(request, handle.0), request.pid());
+        lock(&self.0.names).used(node.0, handle.0);
         let (job, piece) = (self.0.job(user.job), Piece { tid, handle: handle.0, offset, bytes });
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             writes::write_through(&self.0, user, node.0, piece, (Some(offset), bytes.to_vec()), true, reply);

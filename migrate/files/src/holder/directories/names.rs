@@ -120,6 +120,8 @@ struct Node {
     opens: u64,
     /// The kernel may have contents, and they are right.
     is_clean: bool,
+    /// The handles whose opens drop the old contents. The kernel does that in the opening thread, at some time after the answer.
+    dropping: Vec<u64>,
     /// The kernel may have an old size.
     has_old_size: bool,
     /// The guest has mapped it shared and writable, and still has it open.

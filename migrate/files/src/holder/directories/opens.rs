@@ -11,6 +11,7 @@ use super::guest::{Delivery, Guest};
 use super::job::Caller;
 use super::names::{Moment, Names};
 use super::programs;
+use crate::holder::order::barrier::Lane;
 use crate::lock;
 use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, READ_AHEAD, UNCACHED_CLOSE, Value};
 
@@ -48,8 +49,7 @@ fn reuse_or_ask(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags
         Some(Reuse::Ready(handle, contents)) => {
             contents.into_iter().for_each(|contents| guest.keep_contents(handle, contents));
             let how = opened(guest, user, (node, handle), true, flags);
-            let tasks = lock(&guest.names).before_reading(node);
-            guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
+            guest.when_readable(node, move || reply.opened(FileHandle(handle), how));
         }
         Some(Reuse::Pending(handle)) => {
             let own = guest.clone();
@@ -71,7 +71,8 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i3
         // Under the lock: whoever finds the granted open must be able to wait for it.
         guest.open_later(handle);
         drop(names);
-        reply.opened(FileHandle(handle), opened(guest, user, (node, handle), true, flags));
+        let how = opened(guest, user, (node, handle), true, flags);
+        guest.when_readable(node, move || reply.opened(FileHandle(handle), how));
         // Reads that have locked pages wait for this answer.
         return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
             let mut names = lock(&guest.names);
@@ -101,8 +102,7 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i3
                 if is_watched {
                     guest.may_write((node, handle), user, flags, attributes, flags & libc::O_TRUNC != 0);
                 }
-                let tasks = lock(&guest.names).before_reading(node);
-                guest.forget_then(tasks, move || reply.opened(FileHandle(handle), how));
+                guest.when_readable(node, move || reply.opened(FileHandle(handle), how));
             }
             result => reply.error(result.err().unwrap_or(Errno::EIO)),
         }
@@ -185,6 +185,19 @@ pub(super) fn release(guest: &Arc<Guest>, user: Caller, node: u64, handle: u64) 
 }
 
 impl Guest {
+    /// Calls `then` when the kernel has the size of a file that has just been opened. An overlapping open may have asked for it.
+    fn when_readable(&self, node: u64, then: impl FnOnce() + Send + 'static) {
+        let mut names = lock(&self.names);
+        let tasks = names.before_reading(node);
+        let waits = !tasks.is_empty() || self.invalidator.has_tasks(Lane::File(node));
+        if !tasks.is_empty() {
+            // Under the lock: an open that finds nothing to ask for must find these tasks.
+            self.invalidator.add(tasks, None);
+        }
+        drop(names);
+        if waits { self.invalidator.wait(Box::new(then)) } else { then() }
+    }
+
     /// The guest does more than read this file, so home must see each of its closes.
     pub(super) fn revoke_deferral(self: &Arc<Self>, node: u64) {
         lock(&self.names).deferred.revoke(node);

@@ -89,6 +89,11 @@ impl<T> Barrier<T> {
         }
     }
 
+    /// Whether tasks of this lane are queued or running.
+    pub(crate) fn has_tasks(&self, lane: Lane) -> bool {
+        self.queued.contains_key(&lane) || self.running.contains_key(&lane)
+    }
+
     /// `then` waits for the tasks that have been added.
     pub(crate) fn wait(&mut self, then: T) {
         self.push(None, false, then);

@@ -107,7 +107,12 @@ impl Invalidator {
         self.change(|state| state.barrier.wait(then));
     }
 
-    /// The same for [`Barrier::reveal`].
+    /// See [`Barrier::has_tasks`].
+    pub(crate) fn has_tasks(&self, lane: Lane) -> bool {
+        lock(&self.state).barrier.has_tasks(lane)
+    }
+
+    /// As [`Self::wait`], for [`Barrier::reveal`].
     pub(crate) fn reveal(self: &Arc<Self>, read: Option<Lane>, answer: Then) {
         self.change(|state| state.barrier.reveal(read, answer));
     }

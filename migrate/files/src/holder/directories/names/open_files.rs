@@ -22,7 +22,21 @@ impl Names {
             return false;
         }
         node.caching += 1;
-        std::mem::replace(&mut node.is_clean, true)
+        if std::mem::replace(&mut node.is_clean, true) {
+            if node.dropping.is_empty() {
+                return true;
+            }
+        } else {
+            // Those opens may have ended before the change.
+            node.dropping.clear();
+        }
+        node.dropping.push(handle);
+        false
+    }
+
+    /// The kernel uses a handle, so its open has ended.
+    pub(in crate::holder::directories) fn used(&mut self, number: u64, handle: u64) {
+        self.nodes.get_mut(&number).filter(|node| node.dropping.contains(&handle)).into_iter().for_each(|node| node.dropping.clear());
     }
 
     /// This user has been allowed to read a file.
@@ -75,6 +89,7 @@ impl Names {
 
     /// It has closed it.
     pub(in crate::holder::directories) fn close(&mut self, number: u64, handle: u64, is_cached: bool) {
+        self.used(number, handle);
         let Some(node) = self.nodes.get_mut(&number) else { return };
         node.handles.retain(|open| *open != handle);
         node.is_mapped &= !node.handles.is_empty();

@@ -102,6 +102,14 @@ fn contents_are_kept_until_somebody_else_writes() {
 }
 
 #[test]
+fn each_open_drops_old_contents_until_one_is_known_to_have_done_so() {
+    let mut names = names();
+    assert_eq!([1, 2].map(|handle| names.open(20, handle, true)), [false; 2]);
+    names.used(20, 2);
+    assert!(names.open(20, 3, true));
+}
+
+#[test]
 fn among_other_readers_a_file_is_kept_from_its_second_open() {
     let mut names = names();
     for round in 1..=4 {
