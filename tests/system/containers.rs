@@ -26,6 +26,11 @@ fn lab_a_container_keeps_its_files_and_ids_as_a_guest_at_home() {
 }
 
 #[test]
+fn lab_a_container_is_recalled_when_it_looks_at_the_session_directory_of_apptainer() {
+    run("session", &[]);
+}
+
+#[test]
 fn lab_a_pool_in_a_container_moves_apart() {
     run("pool", &[]);
 }

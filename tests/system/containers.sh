@@ -76,6 +76,26 @@ with multiprocessing.Pool(2) as pool:
     ends
 }
 
+session() {
+    contained '
+step(0)
+assert os.listdir("/tmp/apptainer") == ["mnt"]
+open("/job/new", "w").close()
+step(1)
+assert not os.access("/tmp/apptainer/mnt/session/rootfs/new", os.W_OK)
+step(2)
+' --tmpfs /tmp/apptainer/mnt/session --ro-bind job /tmp/apptainer/mnt/session/rootfs
+    move $pid node2
+    touch job/0
+    reaches 1
+    runs_on $pid node2
+    touch job/1
+    reaches 2
+    runs_on $pid node1
+    touch job/2
+    ends
+}
+
 refusals() {
     stays() { refused "$1" mosixctl migrate $pid node2; touch job/0; ends; }
     contained 'step(0)' --tmpfs /proc/sys

@@ -363,9 +363,9 @@ async fn move_native(scheduler: &Rc<Scheduler>, who: ProcessRef, action: Move, r
     answered(scheduler, action.key);
 }
 
-/// Moves a process. The commands of a looping script often open or close a pipe during the move, so that move is repeated at once.
+/// Moves a process. The commands of a looping script may start or end while they are examined, so that move is repeated at once.
 async fn migrate_native(scheduler: &Scheduler, plan: &Plan, target: NodeId, mut request: Request) -> Result<Moved, MoveError> {
-    const SCRIPT_RETRIES: u32 = 15;
+    const SCRIPT_RETRIES: u32 = 3;
     let is_script = scheduler.measured.scripts.borrow().is_charged(plan.root.pid.cast_unsigned());
     let mut retries = if is_script { SCRIPT_RETRIES } else { 0 };
     loop {

@@ -19,6 +19,8 @@ use crate::facts::{Facts, Group, Own};
 const NAMESPACES: [&str; 2] = ["mnt", "user"];
 /// CRIU and the agent use these in the guest's root directory.
 const NEEDED: [&str; 4] = ["/proc/self", "/dev/null", "/dev/zero", "/dev/pts"];
+/// Where Apptainer and Singularity assemble a container. It sees its image there again if it binds a directory above their installation.
+const SESSIONS: [&str; 2] = ["apptainer/mnt/session", "singularity/mnt/session"];
 /// Maximum number of [`Container::aliases`].
 const MAX_ALIASES: usize = 128;
 
@@ -70,7 +72,8 @@ pub fn describe(pid: i32) -> Result<Container, String> {
     let exists = |path: &str| fs::symlink_metadata(root.join(path.trim_start_matches('/'))).is_ok();
     let read = |pid: &str| procfs::mountinfo(pid).map_err(|error| format!("its mounts cannot be read: {error}"));
     let (own, theirs) = (read("self")?, read(&pid.to_string())?);
-    let (own, mounts): (Vec<_>, Vec<_>) = (procfs::mounts(&own).collect(), procfs::mounts(&theirs).collect());
+    let (own, mut mounts): (Vec<_>, Vec<_>) = (procfs::mounts(&own).collect(), procfs::mounts(&theirs).collect());
+    let home_only = take_sessions(&mut mounts);
     let is_closed = |mount: &&MountEntry<'_>| {
         mount.kind.starts_with("fuse")
             && own.iter().all(|own| own.device != mount.device)
@@ -92,11 +95,20 @@ pub fn describe(pid: i32) -> Result<Container, String> {
     let mut container = Container::default();
     let inode = |path: &Path| fs::symlink_metadata(root.join(path.strip_prefix("/").ok()?)).ok().map(|found| (found.dev(), found.ino()));
     container.aliases = aliases(&mounts, |one, other| inode(one).is_some_and(|one| Some(one) == inode(other)), |path| find(path).is_ok())?;
+    container.home_only = home_only.into_iter().filter(|path| exists(path)).collect();
     container.prefixes = prefixes().map(|(prefix, _)| prefix).filter(|prefix| exists(prefix)).map(str::to_owned).collect();
     for name in ["setgroups", "uid_map", "gid_map"].into_iter().filter(|_| differs(pid, "user")) {
         container.maps.push((name.to_owned(), procfs::text(pid, name).map_err(|error| format!("its {name} cannot be read: {error}"))?));
     }
     Ok(container)
+}
+
+/// Removes the mounts in [`SESSIONS`]. Returns the parent of each, because a holder may list a directory before its guest looks it up.
+fn take_sessions(mounts: &mut Vec<MountEntry<'_>>) -> BTreeSet<String> {
+    let sessions = mounts.iter().map(MountEntry::mount_point).filter(|point| SESSIONS.iter().any(|session| point.ends_with(session)));
+    let parents: BTreeSet<String> = sessions.filter_map(|point| Some(point.parent()?.to_str()?.to_owned())).collect();
+    mounts.retain(|mount| !parents.iter().any(|parent| mount.mount_point().starts_with(parent)));
+    parents
 }
 
 fn is_of_kernel(path: &Path) -> bool {

@@ -225,7 +225,10 @@ fn judge_once(
     if let Some(reasons) = admit_for_move(&mut group, own) {
         return Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: false });
     }
-    let (plan, group) = conclude(group, own, before, obstacle)?;
+    let (mut plan, group) = conclude(group, own, before, obstacle)?;
+    if !is_guest {
+        crate::closed_pipes::leave_out(&mut plan, before);
+    }
     let Some(reasons) = group.members().find_map(seccomp_conflict) else { return Ok((plan, group.root)) };
     Err(JudgeError::Stays { pid, program: group.root.comm, reasons, is_bound: false, is_brief: false, is_transient: false })
 }

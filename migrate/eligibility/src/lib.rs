@@ -17,6 +17,7 @@ pub use mosix_attributes::{amx, cpu};
 
 pub mod batch;
 pub mod calls;
+mod closed_pipes;
 pub mod container;
 pub mod eligible;
 pub mod facts;

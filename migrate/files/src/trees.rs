@@ -38,7 +38,7 @@ pub use crate::holder::directories::identity;
 pub use crate::holder::directories::leaving::locked_file;
 pub(crate) use crate::holder::directories::leaving::{Descriptor, locked_descriptors, locked_mapping};
 pub use crate::holder::directories::mappings::{claim_mapping, claim_mappings_of};
-pub use crate::holder::directories::mount_points::declare_mount_points;
+pub use crate::holder::directories::mount_points::{declare_home_only, declare_mount_points};
 pub use crate::holder::directories::programs::{OnPrivilegedProgram, PrivilegedStart};
 pub use crate::holder::directories::renamed::{Misnamed, misnamed_files, pin_misnamed_files, renamed_files};
 pub use crate::holder::directories::special::{OnSpecialFile, SpecialKind, SpecialLookup};

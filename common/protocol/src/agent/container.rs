@@ -18,6 +18,8 @@ pub struct Container {
     pub prefixes: Vec<String>,
     /// Mount points whose directory it also sees at another path. Each is a mount of its own, or `..` and getcwd(3) would mix them up.
     pub aliases: Vec<String>,
+    /// Directories with mounts that a holder would mix up with others. A lookup of one is a recall.
+    pub home_only: Vec<String>,
 }
 
 impl Container {

@@ -103,7 +103,8 @@ impl Files {
         }
         let served = std::mem::take(&mut setup.served);
         let (mounts, devices) = make_mounts(&served)?;
-        let (shown, layout) = (shown(&served), trees::layout(&trees, Container::among(&setup.names)?.as_ref()));
+        let container = Container::among(&setup.names)?;
+        let (shown, layout) = (shown(&served), trees::layout(&trees, container.as_ref()));
         let (fence, fenced) = if has_trees { Fence::new().map(|(ours, theirs)| (Some(ours), Some(theirs)))? } else { (None, None) };
         let ((ours, theirs), (memory_link, memory)) = (UnixStream::pair()?, UnixStream::pair()?);
         let ((requests, server_fence), (mut pending_output, probe)) = (outbound::pair()?, PendingOutput::new()?);
@@ -131,6 +132,7 @@ impl Files {
         job.map_or(Ok(()), |job| server.join(job, setup.numbers, timeout)).context("home's files")?;
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
+        container.as_ref().filter(|_| has_trees).map(trees::guard).transpose()?;
         let (keys, guest_ends) = open_all(&mounts, &served, &shown)?;
         let files = Self {
             unnamed: Vec::new(),

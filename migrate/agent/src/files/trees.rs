@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use mosix_files::trees::declare_mount_points;
+use mosix_files::trees::{declare_home_only, declare_mount_points};
 use mosix_files::{Mount, is_local};
 use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::paths::{Class, class_of};
@@ -107,6 +107,18 @@ pub(super) fn show(system: &Mount, layout: &Layout) -> Result<SystemMounts> {
     }
     fchdir(&root).and_then(|()| chroot(".")).context("cannot enter the guest's root directory")?;
     Ok(SystemMounts(system_mounts))
+}
+
+/// Makes the directories of a container that only home can show a recall. Follows [`show`].
+pub(super) fn guard(container: &Container) -> Result<()> {
+    for path in container.home_only.iter().map(Path::new) {
+        let (parent, name) = path.parent().zip(path.file_name()).with_context(|| format!("{} has no parent", path.display()))?;
+        rustix::fs::open(parent, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+            .map_err(io::Error::from)
+            .and_then(|parent| declare_home_only(parent, name.as_bytes()))
+            .with_context(|| format!("cannot watch for uses of {}", path.display()))?;
+    }
+    Ok(())
 }
 
 /// A mount for each served tree.

@@ -49,11 +49,11 @@ fn answer(lookup: SpecialLookup) {
     let tid = lookup.tid().cast_signed();
     // The agent's own processes have no filter, but those that CRIU is restoring do.
     if !register::is_open() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
-        return lookup.proceed();
+        return if lookup.is_home_only() { lookup.fail(libc::EACCES) } else { lookup.proceed() };
     }
     let path: PathBuf = lookup.path().components().collect();
     let Some((number, arguments)) = current_call(tid) else { return lookup.fail(libc::ENOMEM) };
-    if !reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, &path) {
+    if !lookup.is_home_only() && (!reaches_object(lookup.kind(), number, arguments) || is_mount_point(tid, &path)) {
         return lookup.proceed();
     }
     let call = HeldCall::new(&calls::name(number as u32), &path.display().to_string(), false);

@@ -89,6 +89,7 @@ pub(crate) enum ToJob {
         path: Vec<u8>,
         kind: SpecialKind,
         rdev: u64,
+        is_home_only: bool,
     },
     /// See [`PrivilegedStart`]. The error is that of execve(2).
     PrivilegedProgram {
@@ -125,8 +126,8 @@ impl Shared {
             ToJob::TestLock(file, lock) => return self.test_lock_then(file, lock, then),
             ToJob::MayHaveLocked { inode, process } if self.may_have_locked(inode, || process) => {}
             ToJob::MayHaveLocked { .. } => return then(Err(libc::ENOLCK)),
-            ToJob::SpecialFile { tid, path, kind, rdev } => {
-                let lookup = SpecialLookup::new(tid, path_of(path), kind, rdev, then);
+            ToJob::SpecialFile { tid, path, kind, rdev, is_home_only } => {
+                let lookup = SpecialLookup::new(tid, path_of(path), kind, rdev, is_home_only, then);
                 return self.callbacks.on_special_file.as_ref().map_or((), |callback| callback(lookup));
             }
             ToJob::PrivilegedProgram { tid, path } => {

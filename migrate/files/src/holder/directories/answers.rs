@@ -229,7 +229,7 @@ pub(super) fn ttl(guest: &Guest, is_kept: bool) -> Duration {
 
 fn name_ttl(shown: &Shown) -> Duration {
     match shown.keeps_name {
-        _ if is_mount_point(shown.node) => FOREVER,
+        true if is_mount_point(shown.node) => FOREVER,
         true => LEASE,
         false => Duration::ZERO,
     }

@@ -2,6 +2,8 @@
 //!
 //! Home need not have such a name. The kernel unmounts what is on a name that it is told to forget, or that leads to another node: so these names
 //! are answered here, always alike, and changes at home do not affect them.
+//!
+//! A directory that only home can show is declared in the same way. Each lookup of it is a [`SpecialLookup`](super::special::SpecialLookup).
 
 use std::io;
 use std::os::fd::AsFd;
@@ -23,6 +25,7 @@ const MAX_MOUNT_POINTS: usize = 1024;
 const FIRST_NODE: u64 = u64::MAX - MAX_MOUNT_POINTS as u64;
 const DIRECTORY: u8 = b'd';
 const FILE: u8 = b'f';
+const HOME_ONLY: u8 = b'h';
 
 /// Makes names in a served directory usable as mount points, each for a directory (`true`) or for another file. For PID 1 of the guest's namespace.
 ///
@@ -30,16 +33,27 @@ const FILE: u8 = b'f';
 /// The directory is not served, or the guest has too many mount points.
 pub fn declare_mount_points(directory: impl AsFd, names: &[(&[u8], bool)]) -> io::Result<()> {
     let entry = |(name, is_directory): &(&[u8], bool)| [&[if *is_directory { DIRECTORY } else { FILE }], *name, b"/"].concat();
-    let value: Vec<u8> = names.iter().flat_map(entry).collect();
+    declare(directory, &names.iter().flat_map(entry).collect::<Vec<u8>>())
+}
+
+/// Makes each lookup of a name in a served directory a [`SpecialLookup`](super::special::SpecialLookup) that `is_home_only`.
+///
+/// # Errors
+/// As [`declare_mount_points`].
+pub fn declare_home_only(directory: impl AsFd, name: &[u8]) -> io::Result<()> {
+    declare(directory, &[&[HOME_ONLY], name, b"/"].concat())
+}
+
+fn declare(directory: impl AsFd, value: &[u8]) -> io::Result<()> {
     let path = fd_table::link(directory.as_fd().as_raw_fd());
-    Ok(rustix::fs::setxattr(path, ATTRIBUTE, &value, XattrFlags::empty())?)
+    Ok(rustix::fs::setxattr(path, ATTRIBUTE, value, XattrFlags::empty())?)
 }
 
 #[derive(Debug)]
 struct MountPoint {
     directory: u64,
     name: Vec<u8>,
-    mode: u32,
+    kind: u8,
 }
 
 /// The mount points of one guest.
@@ -58,8 +72,7 @@ impl MountPoints {
             if all.len() >= MAX_MOUNT_POINTS {
                 return Err(Errno::ENOSPC);
             }
-            let mode = if *kind == DIRECTORY { libc::S_IFDIR } else { libc::S_IFREG };
-            all.push(MountPoint { directory, name: name.to_vec(), mode });
+            all.push(MountPoint { directory, name: name.to_vec(), kind: *kind });
         }
         Ok(())
     }
@@ -69,6 +82,13 @@ impl MountPoints {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let index = all.iter().position(|point| point.directory == directory && point.name == name)?;
         Some(shown(index, all.get(index)?))
+    }
+
+    /// The directory and name of a node that only home can show.
+    pub(super) fn home_only(&self, node: u64) -> Option<(u64, Vec<u8>)> {
+        let index = usize::try_from(node.checked_sub(FIRST_NODE)?).ok()?;
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.get(index).filter(|point| point.kind == HOME_ONLY).map(|point| (point.directory, point.name.clone()))
     }
 
     /// The mount point with this node.
@@ -84,8 +104,9 @@ pub(super) fn is_mount_point(node: u64) -> bool {
 }
 
 fn shown(index: usize, point: &MountPoint) -> Shown {
-    let attributes = Attributes { mode: point.mode, links: 1, ..Attributes::default() };
-    Shown { node: FIRST_NODE + index as u64, attributes, keeps_name: true, keeps_attributes: true }
+    let mode = if point.kind == FILE { libc::S_IFREG } else { libc::S_IFDIR };
+    let attributes = Attributes { mode, links: 1, ..Attributes::default() };
+    Shown { node: FIRST_NODE + index as u64, attributes, keeps_name: point.kind != HOME_ONLY, keeps_attributes: true }
 }
 
 #[cfg(test)]

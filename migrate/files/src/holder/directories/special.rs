@@ -52,12 +52,13 @@ pub struct SpecialLookup {
     path: PathBuf,
     kind: SpecialKind,
     rdev: u64,
+    is_home_only: bool,
     reply: Unanswered,
 }
 
 impl SpecialLookup {
-    pub(crate) fn new(tid: u32, path: PathBuf, kind: SpecialKind, rdev: u64, then: Then) -> Self {
-        Self { tid, path, kind, rdev, reply: Unanswered::new(then, Ok(Done::Nothing)) }
+    pub(crate) fn new(tid: u32, path: PathBuf, kind: SpecialKind, rdev: u64, is_home_only: bool, then: Then) -> Self {
+        Self { tid, path, kind, rdev, is_home_only, reply: Unanswered::new(then, Ok(Done::Nothing)) }
     }
 
     /// The calling thread, in the guest's PID namespace; 0 for a caller outside it.
@@ -78,6 +79,11 @@ impl SpecialLookup {
     /// `st_rdev` of a device file.
     pub fn rdev(&self) -> u64 {
         self.rdev
+    }
+
+    /// Whether the name is one of [`declare_home_only`](super::mount_points::declare_home_only). Its `kind` means nothing then.
+    pub fn is_home_only(&self) -> bool {
+        self.is_home_only
     }
 
     /// Answers the lookup normally, as dropping it does.
@@ -103,10 +109,14 @@ impl fmt::Debug for SpecialLookup {
 
 /// Answers a lookup by thread `tid` with a node that is held for the kernel.
 pub(super) fn answer_lookup(guest: &Arc<Guest>, (user, tid): (Caller, u32), shown: Shown, reply: ReplyEntry) {
-    let Some(kind) = SpecialKind::of(shown.attributes.mode) else { return show(guest, &shown, reply) };
+    let home_only = guest.mount_points.home_only(shown.node);
+    let is_home_only = home_only.is_some();
+    let kind = SpecialKind::of(shown.attributes.mode).or(is_home_only.then_some(SpecialKind::BlockDevice));
+    let Some(kind) = kind else { return show(guest, &shown, reply) };
     let (job, guest) = (guest.job(user.job), guest.clone());
-    let path = guest.place(shown.node, None).map(|place| place.path).unwrap_or_default();
-    let request = ToJob::SpecialFile { tid: job.thread(tid).unwrap_or(0), path, kind, rdev: shown.attributes.device.into() };
+    let path_of = |node| guest.place(node, None).map(|place| place.path).unwrap_or_default();
+    let path = home_only.map_or_else(|| path_of(shown.node), |(directory, name)| [path_of(directory), name].join(&b'/'));
+    let request = ToJob::SpecialFile { tid: job.thread(tid).unwrap_or(0), path, kind, rdev: shown.attributes.device.into(), is_home_only };
     let answer = move |result| match result {
         Ok(_) => show(&guest, &shown, reply),
         Err(errno) => {
