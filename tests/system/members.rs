@@ -19,7 +19,7 @@ pub(crate) fn ctl(bed: &Bed, node: usize, arguments: &[&str]) -> Result<String, 
 }
 
 /// The cluster folder of a node.
-fn folder(bed: &Bed, node: usize) -> PathBuf {
+pub(crate) fn folder(bed: &Bed, node: usize) -> PathBuf {
     bed.config(node).unwrap().with_extension("")
 }
 
@@ -28,7 +28,7 @@ fn boot(name: &str) -> Option<Bed> {
     boot_with(name, &[])
 }
 
-fn boot_with(name: &str, settings: &[&str]) -> Option<Bed> {
+pub(crate) fn boot_with(name: &str, settings: &[&str]) -> Option<Bed> {
     let bed = Bed::boot_with(name, 3, false, settings)?;
     bed.throttle();
     let authority = folder(&bed, 0).with_file_name("authority");

@@ -21,6 +21,7 @@
 compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere else");
 
 pub mod allocator;
+pub mod bookings;
 pub mod cgroup;
 pub mod container;
 mod cpus;
@@ -31,6 +32,7 @@ pub mod fd_table;
 pub mod held;
 pub mod hold;
 pub mod job_namespace;
+pub mod keeper;
 pub mod kernel;
 pub mod memory_limits;
 pub mod park;

@@ -43,6 +43,7 @@ pub mod segments;
 pub mod subject;
 pub mod tls;
 pub mod transport;
+pub mod users;
 pub mod view;
 pub mod words;
 

@@ -55,6 +55,16 @@ impl Procedure for OrderedStance {
     type Output = crate::control::Stance;
 }
 
+/// Replaces the node's TLS key, and revokes its older ones (root, on that node).
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReplaceKey {}
+
+impl Procedure for ReplaceKey {
+    const NAME: &'static str = "replace_key";
+    type Output = ();
+}
+
 /// The request line. It is answered by a [`Return`], or by [`crate::control::Reply::Error`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -11,8 +11,8 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -28,7 +28,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
 use crate::capabilities::Capabilities;
-use crate::cluster::{Identity, Members, Roster};
+use crate::cluster::{Identity, Members, Roster, Source, keys};
 use crate::frame::{self, FrameError};
 use crate::join::Joining;
 use crate::transport::{self, Patience, Role, SECRET_BYTES, Transport};
@@ -90,6 +90,9 @@ pub enum TlsError {
     /// The peer's certificate is good but its name is not listed (a revoked member, or our list is old).
     #[error("a node with a certificate for {0:?} connected, but is not a member according to members.toml")]
     Stranger(String),
+    /// The peer's certificate was replaced by a newer one.
+    #[error("a node uses a revoked key of {0}. If it is that member, remove it from the cluster and let it join again")]
+    Revoked(String),
     /// The hello failed.
     #[error("{peer}: {source}")]
     Hello {
@@ -137,8 +140,7 @@ pub enum Accepted {
 #[derive(Clone)]
 pub struct Tls {
     members: Roster,
-    connector: TlsConnector,
-    acceptor: TlsAcceptor,
+    ends: Arc<Mutex<Ends>>,
     prepare: Dialer,
     /// `None`: no stream is resumed.
     patience: Option<Patience>,
@@ -146,6 +148,27 @@ pub struct Tls {
     closing: Arc<AtomicUsize>,
     /// Added to the time limit of a connection once the peer's kernel has accepted it.
     start_time: Duration,
+}
+
+/// Both ends of TLS, with one key of this node.
+struct Ends {
+    source: Source,
+    connector: TlsConnector,
+    acceptor: TlsAcceptor,
+}
+
+impl Ends {
+    fn new(identity: &Identity) -> Result<Self, TlsError> {
+        let provider = Arc::new(ring::default_provider());
+        let mut roots = RootCertStore::empty();
+        roots.add(identity.ca().clone()).map_err(setup)?;
+        let roots = Arc::new(roots);
+        Ok(Self {
+            source: identity.source.clone(),
+            connector: TlsConnector::from(Arc::new(client_config(identity, &provider, &roots)?)),
+            acceptor: TlsAcceptor::from(Arc::new(server_config(identity, provider, roots)?)),
+        })
+    }
 }
 
 impl fmt::Debug for Tls {
@@ -160,19 +183,28 @@ impl Tls {
     /// # Errors
     /// [`TlsError::Setup`] if certificate and key do not fit together.
     pub fn new(identity: &Identity) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
-        let mut roots = RootCertStore::empty();
-        roots.add(identity.ca().clone()).map_err(setup)?;
-        let roots = Arc::new(roots);
         Ok(Self {
             members: identity.roster().clone(),
-            connector: TlsConnector::from(Arc::new(client_config(identity, &provider, &roots)?)),
-            acceptor: TlsAcceptor::from(Arc::new(server_config(identity, provider, roots)?)),
+            ends: Arc::new(Mutex::new(Ends::new(identity)?)),
             prepare: Arc::new(|_| ()),
             patience: None,
             closing: Arc::default(),
             start_time: Duration::ZERO,
         })
+    }
+
+    /// Those with this node's present key.
+    fn ends(&self) -> (TlsConnector, TlsAcceptor) {
+        let mut ends = self.ends.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(Ok(new)) = ends.source.reload().as_ref().map(Ends::new) {
+            *ends = new;
+        }
+        (ends.connector.clone(), ends.acceptor.clone())
+    }
+
+    fn is_revoked(&self, name: &str, stream: &Stream) -> bool {
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        self.members().is_revoked(name, certificate.map_or(0, keys::serial))
     }
 
     /// The same, with something to be done to the socket of each connection before it is made.
@@ -209,7 +241,7 @@ impl Tls {
     /// [`TlsError::NoSuchMember`], [`TlsError::Unreachable`], [`TlsError::Timeout`], [`TlsError::Handshake`] (also if
     /// another member answers at that address), [`TlsError::Hello`] (also if the peer refuses us).
     pub async fn connect(&self, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
-        self.connect_by(&self.connector, member, timeout).await
+        self.connect_by(&self.ends().0, member, timeout).await
     }
 
     /// The same with a [subject](crate::subject), by which the other node chooses the process that accepts.
@@ -217,7 +249,7 @@ impl Tls {
     /// # Errors
     /// As [`Tls::connect`].
     pub async fn connect_about(&self, subject: &str, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
-        let mut config = ClientConfig::clone(self.connector.config());
+        let mut config = ClientConfig::clone(self.ends().0.config());
         config.alpn_protocols =
             [subject.as_bytes()].into_iter().chain(self.patience.into_iter().flat_map(|_| PROTOCOLS)).map(Vec::from).collect();
         // That process does not know the sessions of others.
@@ -249,6 +281,9 @@ impl Tls {
         let failed = |source| TlsError::Handshake { peer: member.to_owned(), source };
         let name = ServerName::try_from(member.to_owned()).map_err(|_| TlsError::NoSuchMember(member.to_owned()))?;
         let mut stream = Stream::Client(connector.connect(name, Transport::new(tcp).map_err(failed)?).await.map_err(failed)?);
+        if self.is_revoked(member, &stream) {
+            return Err(TlsError::Revoked(member.to_owned()));
+        }
         self.resume_if_agreed(&stream, address).map_err(failed)?;
         hello(&mut stream, member, true).await?;
         Ok(stream)
@@ -297,7 +332,7 @@ impl Tls {
         if Joining::asks(&start) {
             return Ok(Accepted::Joining(Box::new(Joining { start, from: address })));
         }
-        let mut config = self.acceptor.config().clone();
+        let mut config = self.ends().1.config().clone();
         if self.patience.is_some() && start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == RESUMED)) {
             let config = Arc::make_mut(&mut config);
             config.alpn_protocols = PROTOCOLS.map(Vec::from).into();
@@ -308,11 +343,12 @@ impl Tls {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let name = certificate.and_then(certified_name).unwrap_or_default();
         let mut stream = Stream::Server(stream);
-        let Some((id, port)) = self.members().get(&name).map(|member| (member.id, member.address)) else {
+        let is_revoked = self.is_revoked(&name, &stream);
+        let Some((id, port)) = self.members().get(&name).filter(|_| !is_revoked).map(|member| (member.id, member.address)) else {
             // Best effort: the peer learns why it is refused. What it answers does not matter.
             let _ = frame::exchange_hello(&mut stream, false).await;
             let _ = stream.shutdown().await;
-            return Err(TlsError::Stranger(name));
+            return Err(if is_revoked { TlsError::Revoked(name) } else { TlsError::Stranger(name) });
         };
         let peer = PeerName { name, id };
         self.resume_if_agreed(&stream, port).map_err(failed)?;

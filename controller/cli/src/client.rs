@@ -124,6 +124,32 @@ impl Client {
         bail!("mosixd sent {MAX_PROGRESS_LINES} progress lines without an answer")
     }
 
+    /// Runs a procedure on all nodes. Returns the answers, and the nodes without one, for each of which it prints a warning with this `effect`.
+    pub(crate) fn invoke_everywhere<P>(&self, arguments: &P, effect: &str) -> Result<(Vec<P::Output>, Vec<String>)>
+    where
+        P: Procedure<Output: Send> + Sync,
+    {
+        const AT_ONCE: usize = 64;
+        let Reply::Status(status) = self.ask(&Request::Status)? else { bail!("mosixd has not listed the nodes") };
+        let (mut answers, mut missing) = (Vec::new(), Vec::new());
+        for nodes in status.nodes.chunks(AT_ONCE) {
+            let results = std::thread::scope(|scope| {
+                let calls: Vec<_> = nodes.iter().map(|node| scope.spawn(|| self.invoke(Some(&node.name), arguments))).collect();
+                calls.into_iter().map(|call| call.join().unwrap_or_else(|_| bail!("a thread has panicked"))).collect::<Vec<_>>()
+            });
+            for (node, result) in nodes.iter().zip(results) {
+                match result {
+                    Ok(answer) => answers.push(answer),
+                    Err(error) => {
+                        eprintln!("mosixctl: {}", crate::format::clean(&format!("{}: {effect}: {error:#}", node.name)));
+                        missing.push(node.name.clone());
+                    }
+                }
+            }
+        }
+        Ok((answers, missing))
+    }
+
     /// Runs a procedure on `node`, or on this one.
     pub(crate) fn invoke<P: Procedure>(&self, node: Option<&str>, arguments: &P) -> Result<P::Output> {
         #[derive(Deserialize)]

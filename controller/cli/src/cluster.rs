@@ -10,11 +10,11 @@ use clap::{Args, Subcommand};
 use mosix_wire::cluster;
 use serde_json::json;
 
-use crate::address;
 use crate::client::Client;
 use crate::format::count;
 use crate::output::Output;
 use crate::setup::{CLUSTER_DIR, Configured, NodeOptions, Setup};
+use crate::{access, address};
 use crate::{machine, show};
 
 /// What to do with the folder.
@@ -47,6 +47,43 @@ pub(crate) enum Command {
         #[arg(long)]
         dir: Option<PathBuf>,
     },
+    /// Limit the users for which a node is trusted; only on the node where the cluster was created
+    ///
+    /// Upgrade all nodes first: older releases cannot read a member list with roles, weights or revoked keys.
+    Role {
+        #[command(flatten)]
+        change: access::RoleChange,
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
+    /// List the roles of the nodes, and the weights of users
+    Roles {
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
+    /// Set a user's weight in fair share; only on the node where the cluster was created
+    Weight {
+        /// Name or ID
+        #[arg(value_parser = access::user_id)]
+        user: u32,
+        /// Users who compete get lent CPUs in proportion to their weights; the default is 1
+        #[arg(value_parser = clap::value_parser!(u16).range(1..=10_000))]
+        weight: u16,
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
+    /// Replace a key; jobs keep running
+    Rekey {
+        /// Which one
+        #[arg(ignore_case = true)]
+        key: access::Key,
+        /// Cluster directory [default: as configured, else /etc/mosix/cluster]
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
     /// Create an empty cluster: its certificate authority and gossip key
     Init {
         /// Directory for the cluster; keep it secret. It is needed only to add nodes
@@ -64,7 +101,8 @@ pub(crate) enum Command {
         also: Vec<IpAddr>,
     },
     /// Remove a node that is gone for good; a running node should `leave` instead
-    #[command(override_usage = "mosixctl cluster remove [DIR] NAME")]
+    // The aliases are abbreviations that newer commands would make ambiguous.
+    #[command(override_usage = "mosixctl cluster remove [DIR] NAME", aliases = ["r", "re"])]
     Remove {
         /// Cluster directory [default: as configured, else /etc/mosix/cluster], and the name of the node
         #[arg(required = true, num_args = 1..=2, value_names = ["DIR", "NAME"])]
@@ -174,6 +212,14 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
             let rows: Vec<_> = tokens.iter().map(|row| json!({ "id": row.id, "uses": row.uses, "ends_s": row.ends_s })).collect();
             output.print(&rows, || show::tokens(&tokens))
         }
+        Command::Role { change, dir } => access::set_role(&folder(dir.clone())?, change, output),
+        Command::Roles { dir } => access::list(&folder(dir.clone())?, output),
+        Command::Weight { user, weight, dir } => {
+            let dir = folder(dir.clone())?;
+            cluster::set_weight(&dir, *user, *weight)?;
+            access::list(&dir, output)
+        }
+        Command::Rekey { key, dir } => access::rekey(*key, || folder(dir.clone()), client, output),
         Command::Init { dir } => {
             cluster::init(dir)?;
             output.print(&json!({ "dir": dir }), || {
@@ -204,7 +250,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
             let member = cluster::remove(&dir, name)?;
             output.print(&member, || {
                 format!(
-                    "{name} was removed. If no daemon uses {}, copy a new bundle to one other node, which passes the change on\n",
+                    "{name} was removed. If no daemon uses {0}, run `mosixctl cluster rekey gossip --dir {0}`, and copy a new bundle to one other node, which passes the change on\n",
                     dir.display()
                 )
             })

@@ -3,7 +3,7 @@
 use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Watch the cluster", &["status", "top", "ps", "explain", "events", "stats"]),
+    ("Watch the cluster", &["status", "top", "ps", "explain", "events", "usage", "stats"]),
     ("Start and move processes", &["run", "migrate", "bring", "borrow", "nproc", "env"]),
     ("Steer balancing", &["stay", "prefer", "avoid", "together", "rules", "balance"]),
     ("Let jobs outlive a shutdown", &["handover", "park", "resume", "jobs", "logs", "attach", "wait", "kill", "fetch"]),

@@ -6,6 +6,7 @@
 //! Exit codes: 0 done, 1 refused or failed (one line on standard error says why), 2 wrong usage;
 //! `run` and `restore` exit as the program does.
 
+mod access;
 mod address;
 mod baseline;
 mod checkpoint;
@@ -29,6 +30,7 @@ mod setup;
 mod show;
 mod suspend;
 mod top;
+mod usage;
 mod values;
 mod wide;
 
@@ -175,6 +177,12 @@ enum Command {
         /// Keep it here, and let it borrow memory of other nodes when this one has none left
         #[arg(long, conflicts_with_all = ["on", "wide", "baseline"])]
         borrow: bool,
+        /// Run it in the background as a job with a name, for `logs`, `wait` and `kill`; it outlives your login
+        #[arg(long, short, conflicts_with_all = ["on", "borrow"])]
+        detach: bool,
+        /// Start it again up to N times if one of its processes is lost with a node, or this node goes down
+        #[arg(long, value_name = "N", requires = "detach", default_value_t = 0, hide_default_value = true)]
+        retry: u32,
         /// The program and its arguments
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
@@ -224,6 +232,10 @@ enum Command {
     Jobs(jobs::Command),
     /// Restart the daemon with the installed program and configuration; processes keep running (root)
     Renew,
+    /// Show the CPU time that the nodes have lent and borrowed, by user
+    ///
+    /// The exit code is 1 if a node does not answer.
+    Usage(usage::Options),
     /// Show the counters and the load of this node
     Stats {
         /// Explain names and units instead
@@ -299,6 +311,10 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Events(options) => events::execute(&options, &client, output)?,
         Command::Top(options) => top::execute(&options, &client, output)?,
         Command::Run { borrow: true, command, .. } => return run::borrowing(&client, &command),
+        Command::Run { detach: true, wide, baseline, retry, command, .. } => {
+            run::detached(&client, wide, baseline, retry, &command, output)?
+        }
+        Command::Usage(options) => return usage::execute(&options, &client, output),
         Command::Borrow { process } => {
             let pid = process.find(&client)?.local_pid()?;
             client.ask(&Request::Borrow { pid })?;

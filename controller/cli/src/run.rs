@@ -7,7 +7,8 @@
 //! only have to survive them. Those that are sent to us alone (terminate, hang up, the two user ones) are passed on.
 
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IsTerminal};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, ExitStatus};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -15,7 +16,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_keeper::launch::Start;
 use mosix_wire::control::{Moved, Reply, Request};
+use mosix_wire::jobs::Bytes;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;
@@ -51,11 +54,7 @@ pub(crate) fn execute(
     output: Output,
 ) -> Result<ExitCode> {
     let Some((program, arguments)) = command.split_first() else { bail!("no program to run") };
-    if baseline.is_some() && program.to_string_lossy().starts_with("x86-64") {
-        bail!("a level needs an equals sign: --baseline={}", program.display());
-    }
-    let mut variables = if is_wide { wide::variables(&client, Some(program)) } else { Vec::new() };
-    variables.extend(baseline.into_iter().flat_map(|baseline| baseline.variables(&client)));
+    let variables = variables(&client, is_wide, baseline, program)?;
     let signals = Signals::new(watched(&own_status())).context("cannot watch signals")?;
     // When this returns without error, the program is past its exec.
     let mut child = match Command::new(program).args(arguments).envs(variables).spawn() {
@@ -77,6 +76,40 @@ pub(crate) fn execute(
         let _ = noted.recv_timeout(LAST_NOTE);
     }
     Ok(exit_code(status))
+}
+
+fn variables(client: &Client, is_wide: bool, baseline: Option<Baseline>, program: &OsStr) -> Result<Vec<(&'static str, String)>> {
+    if baseline.is_some() && program.to_string_lossy().starts_with("x86-64") {
+        bail!("a level needs an equals sign: --baseline={}", program.display());
+    }
+    let mut variables = if is_wide { wide::variables(client, Some(program)) } else { Vec::new() };
+    variables.extend(baseline.into_iter().flat_map(|baseline| baseline.variables(client)));
+    Ok(variables)
+}
+
+/// Has the daemon start `command` under a keeper, and prints the job's name.
+pub(crate) fn detached(
+    client: &Client,
+    is_wide: bool,
+    baseline: Option<Baseline>,
+    retries: u32,
+    command: &[OsString],
+    output: Output,
+) -> Result<()> {
+    let Some(program) = command.first() else { bail!("no program to run") };
+    let bytes = |text: OsString| Bytes(text.into_vec());
+    let added = variables(client, is_wide, baseline, program)?.into_iter().map(|(name, value)| (name.into(), value.into()));
+    let mut start = Start::default();
+    start.environment = std::env::vars_os().chain(added).map(|(name, value)| (bytes(name), bytes(value))).collect();
+    start.dir = bytes(std::env::current_dir().context("cannot find the working directory")?.into());
+    (start.words, start.retries) = (command.iter().cloned().map(bytes).collect(), retries);
+    let row = client.invoke(None, &start)?;
+    let name = clean(row.job.as_deref().unwrap_or_default());
+    output.print(&row, || format!("{name}\n"))?;
+    if std::io::stderr().is_terminal() && !output.is_json() {
+        eprintln!("mosixctl: `mosixctl logs -f {name}` shows its output, and `mosixctl wait {name}` its status");
+    }
+    Ok(())
 }
 
 /// Lets this process borrow memory, and becomes `command`.

@@ -8,7 +8,9 @@ use anyhow::Result;
 use mosix_scheduler::{Node, Orders, Scheduler};
 
 use crate::checkpoints::Checkpoints;
+use crate::control::homes::Homes;
 use crate::jobs::Jobs;
+use crate::lending::Lending;
 use crate::membership::Membership;
 use crate::older::OldDaemons;
 use crate::orders;
@@ -38,6 +40,8 @@ pub(crate) struct Daemon {
     pub(crate) pairs: Rc<Pairs>,
     pub(crate) memory: Rc<MemoryServer>,
     pub(crate) usage: Rc<Usage>,
+    pub(crate) lending: Lending,
+    pub(crate) homes: Homes,
 }
 
 impl Daemon {
@@ -59,6 +63,8 @@ impl Daemon {
             pairs: Rc::new(Pairs::new(&scheduler)),
             memory: Rc::new(MemoryServer::new(&scheduler)),
             usage: Rc::new(Usage::new(&node.config)),
+            lending: Lending::new(&node.config)?,
+            homes: Homes::default(),
             node,
             recorder,
             older,

@@ -11,6 +11,8 @@
 //! | [`jobs`] | parks, resumes and hands over jobs |
 //! | [`checkpoints`] | processes that are saved again and again |
 //! | [`membership`], [`pairs`] | who is in the cluster, and what does not fit between two nodes |
+//! | [`keys`] | replaces keys |
+//! | [`lending`] | the CPU time that guests have used here |
 //! | [`usage`] | shows CPU time and memory of processes that are away to `top` and `ps` |
 //! | [`rules`] | how users steer their processes, and owners their nodes |
 //! | [`shims`] | what the processes that carry moved processes have, and what they can be asked for |
@@ -28,6 +30,8 @@ mod control;
 mod daemon;
 mod http;
 mod jobs;
+mod keys;
+mod lending;
 mod link;
 mod membership;
 mod metrics;
@@ -207,6 +211,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     }
     let _ = std::fs::remove_file(&daemon.node.config.control_socket);
     daemon.usage.stop();
+    daemon.lending.save().await;
     daemon.recorder.note(What::Stopped);
     daemon.recorder.flush();
     Ok(())

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use mosix_policy::NodeId;
 use mosix_protocol::peer::{Notice, Opening};
 use mosix_scheduler::{Node, Scheduler, pace};
-use mosix_wire::cluster::{self, ClusterError, MEMBERS, Members, SignedMembers};
+use mosix_wire::cluster::{self, ClusterError, MEMBERS, Members, SignedMembers, keys};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use rand::seq::SliceRandom;
@@ -39,8 +39,8 @@ const MAX_ANSWER_BYTES: usize = 4 << 20;
 
 /// The list of members, as far as this daemon has to do with it.
 pub(crate) struct Membership {
-    node: Rc<Node>,
-    scheduler: Rc<Scheduler>,
+    pub(crate) node: Rc<Node>,
+    pub(crate) scheduler: Rc<Scheduler>,
     shims: Rc<Shims>,
     /// The list on the disk is a new one.
     written: Notify,
@@ -65,15 +65,21 @@ impl Membership {
 
 /// Applies changes of the file for as long as the daemon lives, also after it was replaced.
 pub(crate) async fn watch(own: Rc<Membership>) {
-    let path = own.node.config.cluster_dir.join(MEMBERS);
-    let look = || std::fs::metadata(&path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
+    let [list, key] = [MEMBERS, keys::SIGNED_GOSSIP_KEY].map(|name| own.node.config.cluster_dir.join(name));
+    let look = |path| std::fs::metadata(path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
     // Whatever changed before this is found by the first comparison.
-    let mut seen = None;
+    let (mut seen, mut seen_key) = (None, None);
     loop {
-        let now = look();
+        let (now, key_now) = (look(&list), look(&key));
         if now.is_some() && now != seen {
             seen = now;
             apply(&own);
+        }
+        if std::mem::replace(&mut seen_key, key_now) != key_now {
+            match keys::signed_gossip_key(&own.node.config.cluster_dir) {
+                Ok(key) => key.into_iter().for_each(|key| own.scheduler.set_gossip_key(key.key())),
+                Err(error) => tracing::error!("the gossip key is unchanged: {error}"),
+            }
         }
         tokio::select! { () = pace::sleep(LOOK) => {}, () = own.written.notified() => {} }
     }
@@ -116,6 +122,9 @@ pub(crate) async fn spread(own: Rc<Membership>) -> Result<()> {
         if let Err(error) = result {
             tracing::debug!("list of members: {error:#}");
         }
+        if let Err(error) = crate::keys::shut_out_removed(&own).await {
+            tracing::warn!("a removed member keeps the gossip key: {error:#}");
+        }
         tokio::select! { () = tokio::time::sleep(ASK) => {}, () = own.applied.notified() => {} }
     }
 }
@@ -156,16 +165,27 @@ async fn catch_up(own: &Rc<Membership>) -> Result<()> {
     let mut others: Vec<&str> =
         members.iter().map(|member| member.name.as_str()).filter(|name| *name != own.node.identity.name()).collect();
     others.shuffle(&mut *own.node.rng.borrow_mut());
-    let version = in_folder(own.node.config.cluster_dir.clone(), cluster::version).await?;
     let mut result = Ok(());
     for name in others.into_iter().take(MAX_ASKED) {
-        match say::<Option<SignedMembers>>(own, name, Notice::Since(version)).await {
-            Ok(Some(list)) => return take(own, list).await,
-            Ok(None) => return Ok(()),
-            Err(error) => result = Err(error),
+        result = catch_up_with(own, name).await;
+        if result.is_ok() {
+            break;
         }
     }
     result
+}
+
+pub(crate) async fn catch_up_with(own: &Membership, member: &str) -> Result<()> {
+    let version = in_folder(own.node.config.cluster_dir.clone(), cluster::version).await?;
+    match say::<Option<SignedMembers>>(own, member, Notice::Since(version)).await? {
+        Some(list) => take(own, list).await,
+        None => Ok(()),
+    }
+}
+
+/// Whether a member's daemon answers. Every release knows this question.
+pub(crate) async fn is_up(own: &Membership, member: &str) -> bool {
+    say::<bool>(own, member, Notice::IsAuthority).await.is_ok()
 }
 
 async fn take(own: &Membership, list: SignedMembers) -> Result<()> {
@@ -213,6 +233,11 @@ pub(crate) async fn authority(own: &Rc<Membership>) -> Result<String> {
             dir.join(cluster::CA_KEY).display()
         );
     }
+    find_authority(own).await.context("cannot leave")
+}
+
+/// Finds the other node that holds the authority.
+pub(crate) async fn find_authority(own: &Rc<Membership>) -> Result<String> {
     let members = own.node.identity.members();
     let mut calls = JoinSet::new();
     for member in members.iter().filter(|member| member.name != own.node.identity.name()) {
@@ -224,7 +249,7 @@ pub(crate) async fn authority(own: &Rc<Membership>) -> Result<String> {
             return Ok(name);
         }
     }
-    bail!("cannot leave: the node that holds the cluster's authority (ca.key in its cluster directory) does not answer. Start its mosixd")
+    bail!("the node that holds the cluster's authority (ca.key in its cluster directory) does not answer. Start its mosixd")
 }
 
 /// Has the authority take this node out of the list, and deletes its keys. The caller ends the duties.
@@ -252,7 +277,7 @@ async fn say<T: DeserializeOwned>(own: &Membership, member: &str, notice: Notice
 }
 
 /// The cluster folder is read and written by a helper thread: the disk may be slow.
-async fn in_folder<T: Send + 'static>(
+pub(crate) async fn in_folder<T: Send + 'static>(
     dir: PathBuf,
     work: impl FnOnce(&std::path::Path) -> Result<T, ClusterError> + Send + 'static,
 ) -> Result<T> {

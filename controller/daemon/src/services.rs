@@ -47,6 +47,8 @@ pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result
     spawn_local(told("sending gossip", gossip::send(daemon.scheduler.clone(), socket.clone())));
     spawn_local(told("receiving gossip", gossip::receive(daemon.scheduler.clone(), socket)));
     spawn_local(told("distributing the member list", membership::spread(daemon.membership.clone())));
+    spawn_local(crate::keys::follow(daemon.membership.clone()));
+    spawn_local(daemon.lending.clone().run());
     spawn_local(balance::run(daemon.scheduler.clone()));
     spawn_local(speed::run(daemon.scheduler.clone()));
     spawn_local(writes::run(daemon.scheduler.clone()));

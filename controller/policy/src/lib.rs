@@ -8,6 +8,7 @@
 //! * [`Record`]s describe nodes. They travel in [`Message`]s between the nodes' [`Window`]s; [`age`] tells how old they get.
 //! * [`decide`] picks a process to move and its target; [`admit`] lets the target check that on its own state; the
 //!   [`Ledger`] keeps both sides' *committed* counts while a move is under way; [`place`] picks where a program starts.
+//! * [`share`] divides lent CPUs among users.
 //! * [`burst`] spreads jobs that have just started.
 //! * [`relieve`] picks a process to leave before a [`Pool`] of memory runs out.
 //! * [`judge`] tells by its results whether a move was right.
@@ -37,6 +38,7 @@ mod place;
 mod places;
 mod results;
 mod rotate;
+pub mod share;
 mod shortage;
 mod view;
 mod window;

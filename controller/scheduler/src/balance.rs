@@ -15,7 +15,7 @@ use mosix_eligibility::hazards::{hazards, is_filtered, missing_patch};
 use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_eligibility::site;
 use mosix_policy::{
-    Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Window, decide, swap_back,
+    Affinity, Balancing, Candidate, Case, Dice, Local, Move, NodeId, Outcome, Request, Rule, Stance, Terms, Window, decide, swap_back,
 };
 use mosix_probe::ProcessSample;
 use mosix_protocol::local::{Cause, Guest, MoveError};
@@ -32,7 +32,7 @@ use super::holds::{self, is_too_large};
 use super::moves::reserve_and_migrate;
 use super::process_tree::{self, Top, Tree};
 use super::unfit::{ProcessRef, is_known_to_lack};
-use super::{Scheduler, bursts, constraints, measure, polling, results, usher, yielding};
+use super::{Scheduler, bursts, constraints, measure, polling, results, shares, usher, yielding};
 
 /// A decision is repeated at most this often without a target whose link is too slow.
 const MAX_SLOW_LINKS: usize = 8;
@@ -96,12 +96,23 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
         observed.apply(&mut local, &mut after.borrow_mut());
         window = after.borrow();
     }
+    let unrestricted = shares::restrict(scheduler, &mut local, &window).filter(|_| scheduler.balance.get() != Balancing::Off);
     for _ in 0..MAX_SLOW_LINKS {
         let case = Case::decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut *scheduler.node.rng.borrow_mut(), &tried);
         let (action, why) = (case.outcome.action, case.outcome.explanation.in_words(&|id| scheduler.node.name_of(id)));
         scheduler.log.replay.borrow_mut().keep(case);
         let Some(action) = action else {
             scheduler.remember("none", None, why);
+            if let Some((local, action)) = unrestricted.as_ref().and_then(|it| Some((it, shares::decide(scheduler, it, &window, &tried)?)))
+            {
+                drop(window);
+                scheduler.remember(
+                    "share",
+                    Some(action.key),
+                    format!("it goes to {}: {}", scheduler.node.name_of(action.target), reason(&action)),
+                );
+                execute(scheduler, local, &action);
+            }
             break;
         };
         let candidate = local.candidates.iter_mut().find(|candidate| candidate.key == action.key)?;
@@ -129,6 +140,7 @@ pub(crate) fn preview(scheduler: &Scheduler, key: u64) -> Option<(Candidate, Out
     yielding::avoid(scheduler, &mut local);
     let window = window_without_failing_nodes(scheduler);
     let window = window.as_ref().unwrap_or(&scheduler.peers.window).borrow();
+    shares::restrict(scheduler, &mut local, &window);
     let outcome =
         decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut Dice::seed_from_u64(key), &recent_refusers(scheduler));
     Some((local.candidates.pop()?, outcome))
@@ -197,6 +209,7 @@ pub(crate) fn reason(action: &Move) -> String {
         Rule::Together => "processes with which it communicates are there".to_owned(),
         Rule::Usher => "its node is short of memory".to_owned(),
         Rule::Evict => "its node is being emptied".to_owned(),
+        Rule::Rotate if action.terms == Terms::Room => "users get their fair shares, and owners come first".to_owned(),
         Rule::Rotate | Rule::Swap | Rule::SwapBack => "processes take turns on better nodes".to_owned(),
         Rule::Return => "it runs faster at home".to_owned(),
         Rule::None | Rule::Manual => String::new(),
@@ -242,6 +255,7 @@ fn candidates(scheduler: &Scheduler, trees: &BTreeMap<Top, Tree>) -> Vec<Candida
     };
     let mut candidates: Vec<Candidate> = sample.processes.iter().filter_map(candidate).collect();
     constraints::apply(scheduler, &mut candidates);
+    shares::apply_roles(scheduler, &mut candidates);
     candidates
 }
 

@@ -39,7 +39,7 @@ pub async fn birthplace(scheduler: &Scheduler, pid: i32, affinity: impl FnOnce()
         }
     }
     let own = own();
-    let (affinity, newborn) = (affinity(), Newborn::default());
+    let (affinity, newborn) = (crate::shares::with_roles(scheduler, pid, affinity()), Newborn::default());
     let (mut window, rng) = (scheduler.peers.window.borrow_mut(), &mut *scheduler.node.rng.borrow_mut());
     let chosen = place_wanted(&scheduler.params, &own, newborn, &affinity, &mut window, scheduler.node.now_s(), rng);
     if chosen == scheduler.node.id() {

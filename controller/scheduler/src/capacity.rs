@@ -17,7 +17,10 @@ pub fn offered(scheduler: &Scheduler, uid: u32, affinity: &Affinity) -> Capacity
         let free = if id == scheduler.node.id() {
             at_home(scheduler, affinity)
         } else {
-            may_leave(scheduler, uid, affinity).and_then(|()| elsewhere(scheduler, id, &member, affinity))
+            let role = scheduler.node.identity.members().permit(scheduler.node.identity.name(), &member.name, uid);
+            role.or(Err("a role forbids it"))
+                .and(may_leave(scheduler, uid, affinity))
+                .and_then(|()| elsewhere(scheduler, id, &member, affinity))
         };
         Some(CapacityRow { name: member.name, cpus: free.map_or(0, u32::from), excluded: free.err().map(str::to_owned) })
     };

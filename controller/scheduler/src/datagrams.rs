@@ -1,6 +1,6 @@
 //! Test datagrams on the gossip socket: a connectivity check between two nodes requests them, and asks what has arrived from the other member.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,9 @@ pub struct Datagrams {
     greetings: RefCell<BTreeSet<NodeId>>,
     /// Notified when `greetings` has entries.
     pub(super) greet: Notify,
+    /// The last member in whose name a datagram with another key has come.
+    foreign: Cell<Option<NodeId>>,
+    has_foreign: Notify,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -54,11 +57,25 @@ impl Datagrams {
             Err(GossipError::Replayed { sender, .. }) => (*sender, Some(Hearing::Old)),
             Err(_) => return,
         };
+        if refused == Some(Hearing::Foreign) {
+            self.foreign.set(Some(NodeId(sender)));
+            self.has_foreign.notify_one();
+        }
         let (now, mut arrivals) = (Instant::now(), self.arrivals.borrow_mut());
         let last = arrivals.entry(NodeId(sender)).or_default();
         match refused {
             None => last.heard = Some(now),
             Some(why) => last.refused = Some((now, why)),
+        }
+    }
+
+    /// Waits for a member that seems to have another gossip key.
+    pub async fn foreign_sender(&self) -> NodeId {
+        loop {
+            match self.foreign.take() {
+                Some(sender) => return sender,
+                None => self.has_foreign.notified().await,
+            }
         }
     }
 

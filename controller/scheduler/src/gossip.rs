@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use mosix_policy::share::Tenants;
 use mosix_policy::{Message, NodeId};
 use mosix_protocol::pace::Timer;
-use mosix_wire::cluster::Members;
+use mosix_wire::cluster::{GossipKey, Members};
 use mosix_wire::gossip::{MAX_PAYLOAD_BYTES, Opener, Sealer};
 use tokio::net::UdpSocket;
 
@@ -22,6 +23,7 @@ struct Payload<'a> {
     loans: Vec<loans::Entry>,
     yielding: Option<Vec<NodeId>>,
     release: Option<&'a str>,
+    census: Vec<Tenants>,
 }
 
 impl<'a> Payload<'a> {
@@ -29,7 +31,15 @@ impl<'a> Payload<'a> {
         let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
         let (loans, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (yielding, rest) = postcard::take_from_bytes(rest).ok().unzip();
-        Some(Self { message, loans, yielding, release: rest.and_then(|rest| postcard::from_bytes(rest).ok()) })
+        let (release, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unzip();
+        Some(Self { message, loans, yielding, release, census: rest.and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default() })
+    }
+}
+
+impl Scheduler {
+    /// Seals and opens gossip with this key from now on.
+    pub fn set_gossip_key(&self, key: GossipKey) {
+        self.peers.key.replace(Rc::new(key));
     }
 }
 
@@ -47,7 +57,6 @@ pub async fn bind(scheduler: &Scheduler) -> Result<UdpSocket> {
 /// # Errors
 /// The gossip key is unusable.
 pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
-    let mut sealer = Sealer::with_counter(scheduler.node.identity.gossip_key(), scheduler.node.id().0, 0)?;
     let mut timer = Timer::new();
     loop {
         let pause = scheduler.params.next_tick_s(&mut *scheduler.node.rng.borrow_mut());
@@ -58,21 +67,22 @@ pub async fn send(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()>
                 () = &mut tick => break,
                 () = scheduler.datagrams.greet.notified() => {
                     for peer in scheduler.datagrams.take_greetings() {
-                        send_record(&scheduler, &socket, &mut sealer, peer).await;
+                        send_record(&scheduler, &socket, peer).await?;
                     }
                 }
                 // Announce idleness at once: a process that waits for a CPU should not wait for the next period.
                 () = scheduler.idle.notified() => {
                     for busy in idle_hint_targets(&scheduler) {
-                        send_record(&scheduler, &socket, &mut sealer, busy).await;
+                        send_record(&scheduler, &socket, busy).await?;
                     }
                 }
             }
         }
         let members: Vec<NodeId> = scheduler.node.identity.members().iter().map(|member| NodeId(member.id)).collect();
         for peer in recipients(&scheduler, &members) {
-            send_record(&scheduler, &socket, &mut sealer, peer).await;
+            send_record(&scheduler, &socket, peer).await?;
         }
+        send_census(&scheduler, &socket, &members).await?;
     }
 }
 
@@ -98,8 +108,7 @@ fn idle_hint_targets(scheduler: &Scheduler) -> Vec<NodeId> {
     scheduler.peers.window.borrow().hint_targets(&scheduler.params, scheduler.node.now_s(), 1)
 }
 
-async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sealer, peer: NodeId) {
-    let Some(address) = scheduler.node.identity.members().by_id(peer.0).map(|member| member.address) else { return };
+async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, peer: NodeId) -> Result<()> {
     let message = {
         let record = scheduler.record();
         scheduler.peers.window.borrow_mut().compose(
@@ -109,19 +118,38 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
             &mut *scheduler.node.rng.borrow_mut(),
         )
     };
-    sealer.skip_to(scheduler.serials.borrow_mut().next(crate::serials::clock()));
     let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
     let yielding = yielding::compose(scheduler, &message.records);
     let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count], &yielding)).ok());
     let with_release = |bytes| scheduler.peers.releases.borrow().append(scheduler.node.id(), bytes);
     let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).map(with_release).or_else(|| postcard::to_stdvec(&message).ok());
-    let sealed = payload.and_then(|bytes| sealer.seal(&bytes).ok());
-    let Some(datagram) = sealed else { return tracing::error!("a gossip message did not fit") };
+    send_sealed(scheduler, socket, peer, payload).await
+}
+
+/// The rows go to a random member in a datagram without records, which an older node takes for an empty one.
+async fn send_census(scheduler: &Scheduler, socket: &UdpSocket, members: &[NodeId]) -> Result<()> {
+    let rows = scheduler.peers.census.borrow_mut().compose();
+    let pick = || scheduler.peers.window.borrow().pick_living(members, &mut *scheduler.node.rng.borrow_mut());
+    let Some(peer) = (!rows.is_empty()).then(pick).flatten() else { return Ok(()) };
+    let (rows, none): (Vec<&Tenants>, &[NodeId]) = (rows.iter().map(|row| &**row).collect(), &[]);
+    let release = scheduler.peers.releases.borrow().of(scheduler.node.id()).to_owned();
+    send_sealed(scheduler, socket, peer, postcard::to_stdvec(&(Message::default(), none, none, release, rows)).ok()).await
+}
+
+async fn send_sealed(scheduler: &Scheduler, socket: &UdpSocket, peer: NodeId, payload: Option<Vec<u8>>) -> Result<()> {
+    let Some(address) = scheduler.node.identity.members().by_id(peer.0).map(|member| member.address) else { return Ok(()) };
+    let counter = scheduler.serials.borrow_mut().next(crate::serials::clock());
+    let mut sealer = Sealer::with_counter(&scheduler.peers.key.borrow(), scheduler.node.id().0, counter)?;
+    let Some(datagram) = payload.and_then(|bytes| sealer.seal(&bytes).ok()) else {
+        tracing::error!("a gossip message did not fit");
+        return Ok(());
+    };
     match socket.send_to(&datagram, address).await {
         Ok(_) => scheduler.log.stats.borrow_mut().gossip_sent += 1,
         // The peer is currently unreachable; other nodes notice its silence too.
         Err(error) => tracing::debug!(%address, "gossip: {error}"),
     }
+    Ok(())
 }
 
 /// Receives gossip and merges it into the window.
@@ -131,7 +159,8 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, sealer: &mut Sea
 pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<()> {
     let others = |members: &Members| members.iter().map(|member| member.id).filter(|id| *id != scheduler.node.id().0).collect::<Vec<_>>();
     let mut members = scheduler.node.identity.members();
-    let mut opener = Opener::new(scheduler.node.identity.gossip_key(), others(&members))?;
+    let mut key = scheduler.peers.key.borrow().clone();
+    let mut opener = Opener::new(&key, others(&members))?;
     let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         let length = match socket.recv_from(&mut buffer).await {
@@ -147,10 +176,14 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
             scheduler.datagrams.follow(&current);
             members = current;
         }
+        if !Rc::ptr_eq(&key, &scheduler.peers.key.borrow()) {
+            key = scheduler.peers.key.borrow().clone();
+            opener = Opener::new(&key, others(&members))?;
+        }
         let opened = opener.open(buffer.get(..length).unwrap_or_default());
         scheduler.datagrams.note(opened.as_ref().map(|(sender, _)| *sender));
         let decoded = opened.as_ref().ok().and_then(|(sender, bytes)| Some((NodeId(*sender), bytes.len(), Payload::decode(bytes)?)));
-        let Some((sender, payload_bytes, Payload { message, loans, yielding, release })) = decoded else {
+        let Some((sender, payload_bytes, Payload { message, loans, yielding, release, census })) = decoded else {
             scheduler.log.stats.borrow_mut().gossip_dropped += 1;
             continue;
         };
@@ -158,6 +191,7 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         let is_member = |node: NodeId| members.by_id(node.0).is_some();
         scheduler.peers.releases.borrow_mut().note(sender, release, payload_bytes);
         scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), loans, is_member);
+        scheduler.peers.census.borrow_mut().merge(census.into_iter().map(Arc::new), is_member, scheduler.node.now_s());
         if let Some(yielding) = yielding {
             for record in message.records.iter().filter(|record| is_member(record.node)) {
                 scheduler.results.borrow_mut().yielding.announce(record, yielding.contains(&record.node));

@@ -12,6 +12,7 @@
 //! | `copies`, `gains` | whether a move pays over its link, and what it has gained |
 //! | [`balance`], [`birth`], [`moves`] | runs the policy (`mosix_policy`) and executes its decisions; places new programs; manual moves |
 //! | [`bursts`] | places the surplus of many jobs that start together |
+//! | `shares` | fair share among users, and the nodes that roles forbid |
 //! | [`capacity`] | the CPUs that a new job can expect |
 //! | `memory`, `usher` | limits and growth of memory; frees it before it runs out |
 //! | `habits`, `cost`, [`constraints`] | inputs against a move: files that home would serve, the cost of the move, rules of users and owners |
@@ -70,6 +71,7 @@ mod results;
 mod resumed;
 mod scripts;
 mod serials;
+mod shares;
 pub mod speed;
 mod trainings;
 pub mod trips;
@@ -216,6 +218,10 @@ struct Peers {
     /// Round-trip times to the members.
     trips: RefCell<RoundTrips>,
     loans: RefCell<loans::Loans>,
+    /// Whose processes run on each node.
+    census: RefCell<mosix_policy::share::Census>,
+    /// Seals and opens gossip.
+    key: RefCell<Rc<mosix_wire::cluster::GossipKey>>,
     releases: RefCell<releases::Releases>,
     bandwidths: RefCell<bandwidth::Bandwidths>,
     /// A decision waits for the measurement of a bandwidth.
@@ -330,6 +336,8 @@ impl Scheduler {
                 releases: RefCell::default(),
                 trips: RefCell::default(),
                 loans: RefCell::default(),
+                census: RefCell::default(),
+                key: RefCell::new(Rc::new(node.identity.gossip_key().clone())),
                 bandwidths: RefCell::default(),
                 is_measuring: Cell::default(),
             },

@@ -70,6 +70,9 @@ impl Scheduler {
         let mut rows = self.members();
         let is_up = |state: &str| matches!(state, "up" | "closed");
         rows.retain(|row| row.name != self.node.config.name && is_up(&row.state) && row.paging.is_some_and(|it| it.offered_bytes > 0));
+        // Any user's pages may go there.
+        let members = self.node.identity.members();
+        rows.retain(|row| members.role(&row.name).holds.is_all());
         rows.sort_by_key(|row| Reverse(row.paging.map(|paging| paging.offered_bytes)));
         rows.into_iter().map(|row| row.name).collect()
     }

@@ -54,6 +54,7 @@ pub async fn run(scheduler: Rc<Scheduler>, mut probe: Box<dyn Probe>, has_sample
                 if apply_sample(&scheduler, sample) {
                     probe.watch_soon();
                 }
+                crate::shares::count(&scheduler);
                 bursts::sampled(&scheduler);
                 usher::take_sample(&scheduler);
                 polling::reunite(&scheduler);

@@ -15,6 +15,10 @@ const MAX_BYTES: usize = 40;
 pub(crate) struct Releases(BTreeMap<NodeId, String>);
 
 impl Releases {
+    pub(crate) fn of(&self, node: NodeId) -> &str {
+        self.0.get(&node).map_or("", String::as_str)
+    }
+
     /// Appends that of `own` to a payload, if it fits.
     pub(crate) fn append(&self, own: NodeId, mut payload: Vec<u8>) -> Vec<u8> {
         let encoded = self.0.get(&own).and_then(|release| postcard::to_stdvec(release).ok());

@@ -74,6 +74,11 @@ impl Identity {
         })
     }
 
+    pub(crate) fn privileges(&self) -> (u32, Vec<u32>, u64) {
+        let Credentials { uid, gid, groups, permitted, ambient, .. } = &self.credentials;
+        (*uid, [&[*gid], &groups[..]].concat(), permitted | ambient)
+    }
+
     /// What a `copy` lacks of this.
     pub(crate) fn difference(&self, copy: &Self) -> Option<&'static str> {
         // A login UID cannot be unset, and means nothing without one at home.

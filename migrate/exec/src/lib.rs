@@ -138,6 +138,12 @@ impl Exec {
         self.program_file
     }
 
+    /// Its user, its groups, and its capabilities.
+    #[must_use]
+    pub fn privileges(&self) -> (u32, Vec<u32>, u64) {
+        self.identity.privileges()
+    }
+
     /// The settings of its terminal, if it has one open.
     #[must_use]
     pub fn terminal(&self) -> Option<Modes> {

@@ -36,6 +36,9 @@ pub enum JointTask {
     /// Becomes PID 1 of a namespace for the keepers of jobs with PIDs up to this one, and answers with its PID on the node. After the end
     /// of its standard input, it exits with the last keeper.
     Namespace(Site, i32),
+    /// Starts the job's [`Launch`](crate::launch::Launch), answers with its PID, and waits for the end of standard input. If the record then
+    /// has that root, answers again, and keeps it.
+    Start(Site, Folder),
 }
 
 /// A line of JSON to a task that waits at a barrier.
@@ -81,6 +84,7 @@ impl JointTask {
                 }
                 answer(keep::keep(&site, &folder, &order, Pace::Joint, sockets));
             }
+            Self::Start(site, folder) => answer(keep::start(&site, &folder)),
             Self::Namespace(site, highest_pid) => keep::hold_namespace(&site, highest_pid)?,
         }
         Ok(())

@@ -8,6 +8,7 @@
 //! | [`links`], [`joint`] | what links it to other jobs, and the steps in which they are saved and resumed together |
 //! | [`save`] | freezes and dumps it; afterwards thaws it, or replaces it by `mosixctl attach` |
 //! | [`keep`] | the keeper |
+//! | [`launch`] | a job that begins under one |
 //! | [`store`] | its directory: the record that decides where it runs, and its output |
 //! | [`archive`], [`results`], [`taken`] | directories that travel with it |
 //! | [`images`], [`rights`] | make a checkpoint fit this machine |
@@ -18,6 +19,7 @@ pub mod archive;
 pub mod images;
 pub mod joint;
 pub mod keep;
+pub mod launch;
 pub mod layout;
 pub mod links;
 mod place;
@@ -45,7 +47,7 @@ use crate::links::Examination;
 /// The only argument with which `mosixctl` runs a [`Task`].
 pub const ARGUMENT: &str = "--keeper-task";
 /// Name of a keeper's process.
-pub const NAME: &str = "mosix-keeper";
+pub const NAME: &str = mosix_sys::keeper::NAME;
 
 /// What a task needs of its node.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -2,6 +2,8 @@
 
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -24,7 +26,7 @@ pub enum Place {
 impl Place {
     /// Returns in a child; the caller exits.
     pub(crate) fn enter(self) -> Result<()> {
-        ensure!(mosix_sys::procfs::threads(std::process::id().cast_signed())?.len() == 1, "the caller has threads");
+        expect_one_thread()?;
         // A job's namespace has another PID 1.
         crate::store::boot();
         match self {
@@ -45,4 +47,17 @@ impl Place {
         poll(&mut [PollFd::new(caller.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE)?;
         Ok(())
     }
+}
+
+/// Has the child of `command` run `prepare` before its execve(2). The caller must spawn it at once.
+pub(crate) fn before_exec(command: &mut Command, prepare: impl FnMut() -> std::io::Result<()> + Send + Sync + 'static) -> Result<()> {
+    expect_one_thread()?;
+    // SAFETY: this process has one thread, so the child inherits no lock that another one holds.
+    unsafe { command.pre_exec(prepare) };
+    Ok(())
+}
+
+fn expect_one_thread() -> Result<()> {
+    ensure!(mosix_sys::procfs::threads(std::process::id().cast_signed())?.len() == 1, "the caller has threads");
+    Ok(())
 }

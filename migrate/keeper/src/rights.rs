@@ -63,9 +63,12 @@ impl Rights {
 
     /// Fails if a process has a file that its user could not have opened. `descriptors` are those that it is to have: CRIU has others there until it runs.
     pub fn expect(&self, pid: i32, descriptors: &[u32]) -> Result<()> {
-        self.refuse(
-            links(pid, descriptors).find(|link| !self.allow_link(link) && !fs::read_link(link).is_ok_and(|path| describes(&path, pid))),
-        )
+        self.expect_except(pid, descriptors, |link| fs::read_link(link).is_ok_and(|path| describes(&path, pid)))
+    }
+
+    /// The same for all but some of its links in `/proc`.
+    pub fn expect_except(&self, pid: i32, descriptors: &[u32], is_exempt: impl Fn(&Path) -> bool) -> Result<()> {
+        self.refuse(links(pid, descriptors).find(|link| !is_exempt(link) && !self.allow_link(link)))
     }
 
     /// Fails if a symbolic link has led a process behind a directory that its user cannot search. It may keep the paths that it `had`.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mosix_criu::freezer::{Freezer, enter_cgroup};
 use mosix_stub::stub_image::stub_image;
-use mosix_sys::{cgroup, procfs};
+use mosix_sys::{bookings, cgroup, procfs};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -133,6 +133,9 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Removes a freezer whose processes were killed. Blocks until it is empty.
 pub fn remove_when_empty(freezer: &Freezer) {
+    if let Err(error) = bookings::book(freezer.dir()) {
+        tracing::warn!("`mosixctl usage` lacks CPU time of {}: {error}", freezer.dir().display());
+    }
     if !freezer.remove_within(EMPTY_TIMEOUT) {
         tracing::warn!("cannot remove {}, which contains {:?}", freezer.dir().display(), freezer.members());
     }

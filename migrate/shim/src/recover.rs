@@ -140,6 +140,7 @@ fn abandoned_stubs() -> BTreeSet<i32> {
 
 fn kill_stub(pid: i32) {
     tracing::warn!(pid, "killing a stub whose process was lost when a shim died");
+    mosix_sys::keeper::report_loss(pid);
     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
 }
 

@@ -20,6 +20,7 @@
 //! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
 //! sent in the blackout.
 
+pub mod admitted;
 pub mod checkpoint;
 pub mod clock;
 mod cpu_limit;

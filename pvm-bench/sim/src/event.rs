@@ -2,7 +2,9 @@
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
+use std::sync::Arc;
 
+use mosix_policy::share::Tenants;
 use mosix_policy::{Message, Record, Request};
 
 use crate::node::NodeIx;
@@ -12,6 +14,7 @@ use crate::process::ProcIx;
 #[derive(Debug, Clone)]
 pub(crate) enum Letter {
     Gossip(Box<Message>),
+    Census(Vec<Arc<Tenants>>),
     Ask(Box<Ask>),
     Answer(Box<Answer>),
     /// The move is off: the reservation may be given up.

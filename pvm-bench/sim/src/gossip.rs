@@ -28,6 +28,7 @@ impl World {
         }
         if let Some(peer) = self.nodes[at].window.pick_living(&self.members, &mut self.rng) {
             self.gossip(at, peer.0 as usize);
+            self.tell_of_users(at, peer.0 as usize);
         }
         if self.nodes[at].ledger.committed() == 0 {
             self.ask_for_work(at);
@@ -110,6 +111,9 @@ impl World {
                 if news > 0 {
                     self.decide(to);
                 }
+            }
+            Letter::Census(rows) => {
+                self.users.iter_mut().for_each(|users| users.tables[to].merge(rows.iter().cloned(), |_| true, self.now_s))
             }
             Letter::Ask(ask) => self.asked(from, to, *ask),
             Letter::Answer(answer) => self.answered(to, from, *answer),

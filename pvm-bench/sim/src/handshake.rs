@@ -33,6 +33,9 @@ impl World {
         self.nodes[at].refused.retain(|(_, at_s)| now_s - at_s < period_s);
         let tried: Vec<NodeId> = self.nodes[at].refused.iter().map(|r| r.0).collect();
         let local = self.local(at);
+        if self.users.is_some() {
+            return self.decide_among_users(at, &local, &tried).into_iter().for_each(|action| self.ask(at, &local, &action));
+        }
         let outcome = if self.records_cases {
             let case = Case::decide(&self.params, &local, &self.nodes[at].window, now_s, &mut self.rng, &tried);
             let outcome = case.outcome.clone();

@@ -25,6 +25,7 @@ mod results;
 mod runner;
 mod spec;
 mod transfer;
+mod users;
 mod watch;
 mod world;
 
@@ -34,6 +35,7 @@ pub use report::{Figure, Point, Report};
 pub use result::RunResult;
 pub use runner::run_plan;
 pub use spec::Scenario;
+pub use users::Shares;
 pub use world::World;
 
 /// What can be wrong with a scenario, or with writing its results. Nothing was changed.

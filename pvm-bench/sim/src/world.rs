@@ -15,6 +15,7 @@ use crate::process::{Place, ProcIx, Process};
 use crate::result::{Metrics, RunResult, Step};
 use crate::spec::Scenario;
 use crate::transfer::Transfer;
+use crate::users::Users;
 
 const MB: f64 = 1e6;
 /// Makes another seed of a seed.
@@ -58,6 +59,7 @@ pub struct World {
     pub(crate) learned: Vec<f64>,
     pub(crate) cases: Ring<Case>,
     pub(crate) records_cases: bool,
+    pub(crate) users: Option<Users>,
     checks: bool,
 }
 
@@ -90,6 +92,7 @@ impl World {
             learned: vec![0.0; scenario.jobs.len()],
             cases: Ring::new(0),
             records_cases: false,
+            users: None,
             checks: false,
             scenario: scenario.clone(),
         };
@@ -155,6 +158,14 @@ impl World {
     /// # Errors
     /// With [`World::checked`], the first count that does not agree, as a text.
     pub fn run(mut self) -> std::result::Result<(RunResult, Vec<Step>, Ring<Case>), String> {
+        let events = self.handle_events()?;
+        let result = RunResult::new(&self, events);
+        let trace = self.metrics.trace.take().unwrap_or_default();
+        Ok((result, trace, self.cases))
+    }
+
+    /// Returns their number.
+    pub(crate) fn handle_events(&mut self) -> std::result::Result<u64, String> {
         let end_s = self.scenario.warmup_s + self.scenario.limit_s;
         let mut events = 0_u64;
         while let Some((at_s, event)) = self.queue.pop() {
@@ -174,9 +185,7 @@ impl World {
         if self.scenario.to_the_limit {
             self.now_s = end_s;
         }
-        let result = RunResult::new(&self, events);
-        let trace = self.metrics.trace.take().unwrap_or_default();
-        Ok((result, trace, self.cases))
+        Ok(events)
     }
 
     fn handle(&mut self, event: Event) {

@@ -100,7 +100,7 @@ pub(crate) fn admit(dir: &Path, request: &JoinRequest, now_s: u64) -> Result<Res
         return Ok(Err(Refusal::Unfit(why.to_string())));
     }
     let ca_key = files::read_secret(&dir.join(CA_KEY))?;
-    let certificate_pem = match issue::requested(&ca_key, &member.name, &request.signing_request) {
+    let certificate_pem = match issue::requested(&ca_key, &member.name, &request.signing_request, stored.version + 1) {
         Ok(certificate) => certificate,
         Err(why) => return Ok(Err(Refusal::Unfit(why.to_string()))),
     };

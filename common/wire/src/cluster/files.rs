@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::ClusterError;
@@ -54,6 +54,13 @@ fn read_bounded(file: File, path: &Path) -> Result<Vec<u8>, ClusterError> {
         return Err(ClusterError::Damaged { path: path.to_owned(), why: format!("the file is larger than {MAX_FILE_BYTES} bytes") });
     }
     Ok(bytes)
+}
+
+/// Changes when a file is replaced.
+pub(super) type Version = (u64, i64, i64);
+
+pub(super) fn version(path: &Path) -> Option<Version> {
+    path.metadata().ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
 }
 
 /// Deletes a file, if it is there.

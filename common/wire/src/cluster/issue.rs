@@ -54,9 +54,9 @@ pub(super) fn new_authority() -> Result<Issued, ClusterError> {
 }
 
 /// A key and certificate for a member.
-pub(super) fn member(ca_key_pem: &[u8], name: &str) -> Result<Issued, ClusterError> {
+pub(super) fn member(ca_key_pem: &[u8], name: &str, serial: u64) -> Result<Issued, ClusterError> {
     let key = new_key(name)?;
-    Ok(Issued { cert_pem: certificate(ca_key_pem, name, &key)?, key_pem: key.serialize_pem() })
+    Ok(Issued { cert_pem: certificate(ca_key_pem, name, &key, serial)?, key_pem: key.serialize_pem() })
 }
 
 /// The key of a node that joins, as PEM text, and the request to sign it, as DER. `known` is a key that it made before.
@@ -67,9 +67,9 @@ pub(super) fn signing_request(name: &str, known: Option<&str>) -> Result<(String
 }
 
 /// A certificate for the key of a signing request. Everything else in the request is ignored.
-pub(super) fn requested(ca_key_pem: &[u8], name: &str, request: &[u8]) -> Result<String, ClusterError> {
+pub(super) fn requested(ca_key_pem: &[u8], name: &str, request: &[u8], serial: u64) -> Result<String, ClusterError> {
     let request = CertificateSigningRequestParams::from_der(&request.into()).map_err(failed(name))?;
-    certificate(ca_key_pem, name, &request.public_key)
+    certificate(ca_key_pem, name, &request.public_key, serial)
 }
 
 /// Whether a certificate is for the key of a signing request.
@@ -96,11 +96,12 @@ fn authority_key(ca_key_pem: &[u8]) -> Result<KeyPair, ClusterError> {
 }
 
 /// A certificate for a member, valid as client and as server, with the member's name as its one DNS name.
-fn certificate(ca_key_pem: &[u8], name: &str, key: &impl PublicKeyData) -> Result<String, ClusterError> {
+fn certificate(ca_key_pem: &[u8], name: &str, key: &impl PublicKeyData, serial: u64) -> Result<String, ClusterError> {
     let failed = failed(name);
     let issuer = Issuer::new(authority_params(), authority_key(ca_key_pem)?);
     let mut params = CertificateParams::new([name.to_owned()]).map_err(&failed)?;
     params.distinguished_name = common_name(name);
+    params.serial_number = Some(serial.into());
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use webpki::EndEntityCert;
 use webpki::ring::ECDSA_P256_SHA256;
 
+use super::access::Access;
 use super::members::{self, Stored};
 use super::{CA_CERT, CA_KEY, ClusterError, MEMBERS, Member, Members, files, issue, read_cert};
 
@@ -25,6 +26,14 @@ pub struct SignedMembers {
     version: u64,
     members: Vec<Row>,
     signature: Vec<u8>,
+    /// Left out if it is the default, so a list must end its message.
+    #[serde(default, skip_serializing_if = "Access::is_default", deserialize_with = "if_present")]
+    access: Access,
+}
+
+/// The signature tells whether something is missing.
+fn if_present<'de, D: serde::Deserializer<'de>>(rest: D) -> Result<Access, D::Error> {
+    Ok(Access::deserialize(rest).unwrap_or_default())
 }
 
 /// Name, id, address and further addresses. [`Member`] leaves out fields in its file, which a binary format cannot do.
@@ -37,25 +46,31 @@ impl SignedMembers {
     }
 
     pub(super) fn new(stored: &Stored) -> Self {
-        Self { version: stored.version, members: rows(&stored.members), signature: stored.signature.clone() }
+        let (members, access) = (rows(&stored.members), stored.members.access().clone());
+        Self { version: stored.version, members, signature: stored.signature.clone(), access }
     }
 
     /// The members, if the owner of the certificate `ca` has signed them.
     fn verify(&self, ca: &CertificateDer<'_>) -> Result<Members, ClusterError> {
-        let message = message(self.version, &self.members)?;
-        let ca = EndEntityCert::try_from(ca).map_err(|_| ClusterError::Unsigned)?;
-        ca.verify_signature(ECDSA_P256_SHA256, &message, &self.signature).map_err(|_| ClusterError::Unsigned)?;
+        verify(ca, &message(self.version, &self.members, &self.access)?, &self.signature)?;
         let members = self.members.iter().cloned().map(|(name, id, address, also)| Member { name, id, address, also });
-        Members::checked(members.collect()).map_err(|why| ClusterError::Damaged { path: MEMBERS.into(), why })
+        Members::checked(members.collect(), self.access.clone()).map_err(|why| ClusterError::Damaged { path: MEMBERS.into(), why })
     }
+}
+
+pub(super) fn verify(ca: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> Result<(), ClusterError> {
+    let ca = EndEntityCert::try_from(ca).map_err(|_| ClusterError::Unsigned)?;
+    ca.verify_signature(ECDSA_P256_SHA256, message, signature).map_err(|_| ClusterError::Unsigned)
 }
 
 fn rows(members: &Members) -> Vec<Row> {
     members.iter().cloned().map(|member| (member.name, member.id, member.address, member.also)).collect()
 }
 
-fn message(version: u64, rows: &[Row]) -> Result<Vec<u8>, ClusterError> {
-    postcard::to_stdvec(&(DOMAIN, version, rows)).map_err(|e| ClusterError::Damaged { path: MEMBERS.into(), why: e.to_string() })
+fn message(version: u64, rows: &[Row], access: &Access) -> Result<Vec<u8>, ClusterError> {
+    let list = (DOMAIN, version, rows);
+    let message = if access.is_default() { postcard::to_stdvec(&list) } else { postcard::to_stdvec(&(list, access)) };
+    message.map_err(|e| ClusterError::Damaged { path: MEMBERS.into(), why: e.to_string() })
 }
 
 /// The current list of members, shared by everything that must see a change at once.
@@ -136,7 +151,7 @@ pub(super) fn store_next(dir: &Path, mut stored: Stored) -> Result<(), ClusterEr
     if holds_authority(dir) {
         let key = files::read_secret(&dir.join(CA_KEY))?;
         stored.version += 1;
-        stored.signature = issue::sign(&key, &message(stored.version, &rows(&stored.members))?)?;
+        stored.signature = issue::sign(&key, &message(stored.version, &rows(&stored.members), stored.members.access())?)?;
     }
     members::write(&dir.join(MEMBERS), &stored)
 }

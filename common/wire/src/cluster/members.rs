@@ -8,6 +8,7 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use rustls_pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
+use super::access::Access;
 use super::{ClusterError, files};
 
 /// One node of the cluster.
@@ -35,7 +36,7 @@ impl Member {
 
 /// All members, ordered by id, with unique names, ids and addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members(Vec<Member>);
+pub struct Members(Vec<Member>, Access);
 
 /// What is in the file.
 #[derive(Serialize, Deserialize)]
@@ -49,6 +50,8 @@ struct MembersFile {
     signature: String,
     #[serde(default)]
     member: Vec<Member>,
+    #[serde(default, skip_serializing_if = "Access::is_default")]
+    access: Access,
 }
 
 impl Members {
@@ -56,8 +59,8 @@ impl Members {
     ///
     /// # Errors
     /// In words, what is wrong with it.
-    pub(super) fn checked(list: Vec<Member>) -> Result<Self, String> {
-        let mut members = Self::default();
+    pub(super) fn checked(list: Vec<Member>, access: Access) -> Result<Self, String> {
+        let mut members = Self(Vec::new(), access);
         for member in list {
             if member.id == 0 {
                 return Err(format!("{} has the id 0", member.name));
@@ -65,6 +68,14 @@ impl Members {
             members.insert(member).map_err(|e| e.to_string())?;
         }
         Ok(members)
+    }
+
+    pub(super) fn access(&self) -> &Access {
+        &self.1
+    }
+
+    pub(super) fn access_mut(&mut self) -> &mut Access {
+        &mut self.1
     }
 
     /// The member of that name.
@@ -206,14 +217,15 @@ pub(super) fn read(path: &Path) -> Result<Stored, ClusterError> {
     let damaged = |why: String| ClusterError::Damaged { path: path.to_owned(), why };
     let text = String::from_utf8(files::read(path)?).map_err(|_| damaged("the file is not UTF-8 text".to_owned()))?;
     let file: MembersFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
-    let members = Members::checked(file.member).map_err(damaged)?;
+    let members = Members::checked(file.member, file.access).map_err(damaged)?;
     let signature = HEXLOWER_PERMISSIVE.decode(file.signature.as_bytes()).map_err(|e| damaged(format!("signature: {e}")))?;
     Ok(Stored { version: file.version, signature, members })
 }
 
 pub(super) fn write(path: &Path, stored: &Stored) -> Result<(), ClusterError> {
     let Stored { version, signature, members } = stored;
-    let file = MembersFile { version: *version, signature: HEXLOWER.encode(signature), member: members.0.clone() };
+    let file =
+        MembersFile { version: *version, signature: HEXLOWER.encode(signature), member: members.0.clone(), access: members.1.clone() };
     let body = toml::to_string(&file).map_err(|e| ClusterError::Damaged { path: path.to_owned(), why: e.to_string() })?;
     let text = format!("# Members of this cluster. The same file must be on every node.\n{body}");
     files::write(path, text.as_bytes(), files::PUBLIC)

@@ -7,8 +7,9 @@
 //! | `ca.pem` | 0644 | certificate of the cluster's authority (ECDSA P-256) |
 //! | `ca.key` | 0600 | its key: whoever has it can make members. Keep it on the administrator's machine only |
 //! | `gossip.key` | 0600 | 32 random bytes under which load gossip is sealed |
+//! | `gossip.signed` | 0600 | that key with the authority's signature, once it has been [replaced](keys) |
 //! | `tokens.toml` | 0600 | with which nodes can join; beside `ca.key` only |
-//! | `members.toml` | 0644 | `[[member]]` tables with `name`, `id`, `address`, and other addresses of the node (`also`); the authority's `version` and `signature` |
+//! | `members.toml` | 0644 | `[[member]]` tables with `name`, `id`, `address`, and other addresses of the node (`also`); roles, weights and revoked certificates (`access`); the authority's `version` and `signature` |
 //!
 //! [`add`] issues `<name>.pem` and `<name>.key` and appends the member. [`bundle`] copies what one node needs (everything
 //! but `ca.key` and the other nodes' keys) into a folder of its own, from which that node's daemon [`load`]s its
@@ -17,9 +18,11 @@
 //!
 //! Certificates do not expire in practice (2020 to 2099): nodes need no synchronised clocks.
 
+mod access;
 pub(crate) mod admit;
 mod files;
 mod issue;
+pub mod keys;
 mod list;
 mod members;
 pub(crate) mod tokens;
@@ -33,6 +36,7 @@ use std::sync::Arc;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+pub use access::{Forbidden, Ids, Role, reset_role, set_role, set_weight};
 pub use admit::Refusal;
 pub use list::{Roster, SignedMembers, accept, holds_authority, sign, signed, version};
 pub use members::{Member, Members, check_name};
@@ -162,6 +166,23 @@ pub struct Identity {
     ca: CertificateDer<'static>,
     cert: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
+    pub(crate) source: Source,
+}
+
+/// From where an [`Identity`] was loaded.
+#[derive(Debug, Clone)]
+pub(crate) struct Source {
+    dir: PathBuf,
+    name: String,
+    key_version: Option<files::Version>,
+}
+
+impl Source {
+    /// Loads it again if its key has been replaced.
+    pub(crate) fn reload(&self) -> Option<Identity> {
+        files::version(&self.dir.join(format!("{}.key", self.name))).filter(|now| Some(*now) != self.key_version)?;
+        load(&self.dir, &self.name).ok()
+    }
 }
 
 impl Identity {
@@ -246,7 +267,7 @@ pub fn add(dir: &Path, name: &str, address: &str, also: &[IpAddr]) -> Result<Mem
     let member = Member { name: name.to_owned(), id: stored.members.next_id()?, address, also: also.to_vec() };
     stored.members.insert(member.clone())?;
     let ca_key = files::read_secret(&dir.join(CA_KEY))?;
-    let issued = issue::member(&ca_key, name)?;
+    let issued = issue::member(&ca_key, name, stored.version + 1)?;
     files::write(&dir.join(format!("{name}.key")), issued.key_pem.as_bytes(), files::SECRET)?;
     files::write(&dir.join(format!("{name}.pem")), issued.cert_pem.as_bytes(), files::PUBLIC)?;
     list::store_next(dir, stored)?;
@@ -263,6 +284,15 @@ pub fn remove(dir: &Path, name: &str) -> Result<Member, ClusterError> {
     let path = dir.join(MEMBERS);
     let mut stored = members::read(&path)?;
     let Some(member) = stored.members.remove(name) else { return Err(not_member(name, path, &stored.members)) };
+    let (next_version, access) = (stored.version + 1, stored.members.access_mut());
+    access.roles.remove(name);
+    // Otherwise its certificate is valid again if another node gets its name. Older releases cannot read a list with this entry.
+    if !access.is_default() {
+        access.serials.insert(name.to_owned(), next_version);
+    }
+    if holds_authority(dir) {
+        files::write(&dir.join(keys::STALE), b"", files::PUBLIC)?;
+    }
     list::store_next(dir, stored)?;
     for ending in ["key", "pem"] {
         // Without the list they mean nothing.
@@ -279,7 +309,7 @@ pub fn forget(dir: &Path, name: &str) -> Result<(), ClusterError> {
     check_name(name)?;
     // A new list may just be arriving.
     let _lock = files::lock_dir(dir)?;
-    for file in [MEMBERS, CA_CERT, GOSSIP_KEY, &format!("{name}.pem"), &format!("{name}.key")] {
+    for file in [MEMBERS, CA_CERT, GOSSIP_KEY, keys::SIGNED_GOSSIP_KEY, &format!("{name}.pem"), &format!("{name}.key")] {
         files::remove(&dir.join(file))?;
     }
     Ok(())
@@ -316,16 +346,17 @@ pub fn load(dir: &Path, name: &str) -> Result<Identity, ClusterError> {
     let gossip = <[u8; 32]>::try_from(gossip.as_slice())
         .map_err(|_| ClusterError::Damaged { path: gossip_path, why: format!("the file has {} bytes instead of 32", gossip.len()) })?;
     let key_path = dir.join(format!("{name}.key"));
-    let key = PrivateKeyDer::from_pem_slice(&files::read_secret(&key_path)?)
-        .map_err(|e| ClusterError::Damaged { path: key_path, why: e.to_string() })?;
+    let (key_version, pem) = (files::version(&key_path), files::read_secret(&key_path)?);
+    let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| ClusterError::Damaged { path: key_path, why: e.to_string() })?;
     Ok(Identity {
         name: name.to_owned(),
         id,
         members: Roster::new(members),
-        gossip_key: GossipKey(gossip),
+        gossip_key: keys::signed_gossip_key(dir)?.map_or(GossipKey(gossip), |signed| signed.key()),
         ca: read_cert(&dir.join(CA_CERT))?,
-        cert: read_cert(&dir.join(format!("{name}.pem")))?,
+        cert: CertificateDer::from_pem_slice(&pem).or_else(|_| read_cert(&dir.join(format!("{name}.pem"))))?,
         key,
+        source: Source { dir: dir.to_owned(), name: name.to_owned(), key_version },
     })
 }
 
@@ -342,7 +373,7 @@ pub fn bundle(dir: &Path, name: &str, out_dir: &Path) -> Result<(), ClusterError
         files::write(&out_dir.join(file), &files::read(&dir.join(file))?, files::PUBLIC)?;
     }
     let key = format!("{name}.key");
-    for file in [GOSSIP_KEY, &key] {
+    for file in [GOSSIP_KEY, &key].into_iter().chain(Some(keys::SIGNED_GOSSIP_KEY).filter(|file| dir.join(file).exists())) {
         files::write(&out_dir.join(file), &files::read_secret(&dir.join(file))?, files::SECRET)?;
     }
     Ok(())

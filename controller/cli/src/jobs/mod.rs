@@ -21,6 +21,7 @@ use mosix_keeper::scope::Table;
 use mosix_wire::control::{Reply, Request, Status};
 use mosix_wire::format::{clean, natural};
 use mosix_wire::jobs::{Action, Call, Goal, JobRow, JobState, Subject};
+use mosix_wire::users::ListHome;
 use remote::Remote;
 
 use crate::client::Client;
@@ -29,13 +30,16 @@ use crate::{complete, show};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List your parked and handed-over jobs, and your moved processes, in the whole cluster
+    /// List your detached, parked and handed-over jobs, and your moved processes, in the whole cluster
     ///
     /// Root sees those of all users. The exit code is 1 if a node does not answer.
     Jobs {
         /// List only these jobs, given by name or by PID on this node
         #[arg(value_name = "JOB", value_delimiter = ',', value_parser = job_name, conflicts_with = "remove")]
         only: Vec<String>,
+        /// List those of all users, by user, and also the busy processes that have not moved
+        #[arg(long, short, conflicts_with_all = ["only", "remove"])]
+        all: bool,
         /// Delete the output and status of jobs that have ended
         #[arg(long, value_name = "JOB", num_args = 1.., value_delimiter = ',', value_parser = job_name)]
         remove: Vec<String>,
@@ -181,6 +185,7 @@ fn job_name(text: &str) -> Result<String, std::convert::Infallible> {
 
 pub(crate) fn execute(command: Command, client: &Client, output: Output) -> Result<ExitCode> {
     match command {
+        Command::Jobs { all: true, .. } => return list_all_users(client, output),
         Command::Jobs { only, remove, .. } if remove.is_empty() => return list(client, only, output),
         Command::Jobs { remove, force, .. } => {
             remove.iter().try_for_each(|name| fetch::remove(&mut Remote::new(client, name.clone()), force))?;
@@ -279,18 +284,36 @@ fn list(client: &Client, only: Vec<String>, output: Output) -> Result<ExitCode> 
         bail!("you have no job {missing}: `mosixctl jobs` lists them");
     }
     rows.sort_by(|one, other| natural(&one.home).cmp(&natural(&other.home)));
-    output.print(&rows, || table(&rows)).map(|()| code)
+    output.print(&rows, || table(&rows, |row| show::user(row.uid))).map(|()| code)
 }
 
-fn table(rows: &[JobRow]) -> String {
+fn list_all_users(client: &Client, output: Output) -> Result<ExitCode> {
+    let (homes, missing) = client.invoke_everywhere(&ListHome::default(), "its jobs are missing")?;
+    let mut rows = Vec::new();
+    for home in &homes {
+        let at_home = home.processes.iter().filter(|it| it.node == home.name && home.jobs.iter().all(|job| job.pid != Some(it.pid)));
+        let located = JobRow { home: home.name.clone(), node: home.name.clone(), ..JobRow::default() };
+        rows.extend(home.jobs.iter().cloned());
+        rows.extend(at_home.map(|it| JobRow { uid: it.uid, command: it.command.clone(), pid: Some(it.pid), ..located.clone() }));
+    }
+    rows.sort_by(|one, other| (one.uid, natural(&one.home)).cmp(&(other.uid, natural(&other.home))));
+    let user = |row: &JobRow| {
+        let home = homes.iter().find(|home| home.name == row.home);
+        home.and_then(|home| home.users.get(&row.uid).cloned()).unwrap_or_else(|| row.uid.to_string())
+    };
+    output.print(&rows, || table(&rows, user))?;
+    Ok(if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn table(rows: &[JobRow], user: impl Fn(&JobRow) -> String) -> String {
     const COMMAND_CHARS: usize = 48;
     if rows.is_empty() {
         return "no job is parked or handed over, and no process has moved\n".into();
     }
-    let mut table = show::table(&["JOB", ">UID", "STATE", "HOME", "NODE", ">PID", "COMMAND"]);
+    let mut table = show::table(&["JOB", "USER", "STATE", "HOME", "NODE", ">PID", "COMMAND"]);
     for row in rows {
         let (pid, command) = (row.pid.map_or("-".into(), |pid| pid.to_string()), clean(&row.command).chars().take(COMMAND_CHARS).collect());
-        table.add_row([name(row), row.uid.to_string(), state(row), clean(&row.home), clean(&row.node), pid, command]);
+        table.add_row([name(row), clean(&user(row)), state(row), clean(&row.home), clean(&row.node), pid, command]);
     }
     let notes = rows.iter().filter_map(|row| Some(format!("  {}: {}\n", name(row), clean(row.note.as_ref()?))));
     show::text_of(&table) + &notes.collect::<String>()

@@ -23,7 +23,7 @@ Up Down PgUp PgDn Home End   select
 Tab                          nodes or processes
 Enter                        history, and reasons to be there
 m                            move the process; asks for the node
-/                            filter by command, node, state or pid
+/                            filter by command, user, node, state or pid
 s, r                         next order; reverse it
 q, Esc, Ctrl-C               quit
 
@@ -32,7 +32,7 @@ n goes to the next event.
 
 With the mouse: click selects, a second click opens, the wheel scrolls.
 
-Processes are those of this node that are away or want a CPU, and guests.
+Processes are those of all homes that are away or want a CPU, and parked jobs.
 LOAD is how many processes want a CPU, and how many CPUs there are;
 in its bar `|` are those that have one, `:` those that wait.";
 
@@ -238,8 +238,9 @@ fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
     let is_away = process.node != process.id.home;
     let place = Span::styled(clean(&process.node), if is_away { coloured(model, Color::Cyan) } else { Style::new() });
     let [_, borrowed, faults] = show::paging(process.paging).map(right);
+    let unless_parked = |text: String| right(if process.id.pid > 0 { text } else { "-".to_owned() });
     vec![
-        right(process.id.pid.to_string()),
+        unless_parked(process.id.pid.to_string()),
         Cell::from(process.details.user.as_deref().map_or_else(|| process.uid.to_string(), clean)),
         Cell::from(clean(&process.command) + &clean(&process.details.arguments)),
         Cell::from(clean(&process.id.home)),
@@ -247,8 +248,8 @@ fn process_row(model: &Model, process: &Process) -> Vec<Cell<'static>> {
         Cell::from(clean(&process.state)),
         right(process.details.cpu_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent:.0}"))),
         right(process.cpu_s.map_or_else(|| "-".to_owned(), seconds)),
-        right(bytes(process.rss_bytes)),
-        right(seconds(process.since_s)),
+        unless_parked(bytes(process.rss_bytes)),
+        unless_parked(seconds(process.since_s)),
         right(process.moves.map_or_else(|| "-".to_owned(), |moves| moves.to_string())),
         borrowed,
         faults,

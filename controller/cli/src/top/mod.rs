@@ -20,6 +20,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use mosix_wire::control::{Reply, Request};
 use mosix_wire::events::{Event as Recorded, Query};
+use mosix_wire::users::ListHomes;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{DisableMouseCapture, EnableMouseCapture, Event, KeyEventKind};
@@ -200,6 +201,8 @@ fn look(client: &Client, last: Option<u64>, tracker: &mut details::Tracker) -> R
             other => bail!("{}", unexpected(&other)),
         }
     }
+    // A daemon of an older release knows only its own processes.
+    snapshot.homes = client.invoke(None, &ListHomes::default()).unwrap_or_default();
     tracker.complete(&mut snapshot);
     // A daemon of an older version has none.
     let answer = events::ask(client, &Query { after: last, limit: FIRST_EVENTS, ..Query::default() }).ok();
@@ -213,6 +216,7 @@ fn once(mut snapshot: Snapshot) -> String {
     let old = snapshot.events.len().saturating_sub(ONCE_EVENTS);
     snapshot.events.drain(..old);
     let rows = snapshot.status.as_ref().map_or(0, |status| status.nodes.len()) + snapshot.processes.len() + snapshot.guests.len();
+    let rows = rows + snapshot.homes.iter().map(|home| home.processes.len() + home.jobs.len()).sum::<usize>();
     // A fifth of the screen is for events.
     let height = (rows + 6 * ONCE_EVENTS + 5).min(ONCE_LINES);
     let width =
@@ -272,8 +276,8 @@ fn history(client: &Client, subject: &Subject) -> Result<Vec<String>> {
                 Ok(other) => text.push(unexpected(&other)),
                 Err(error) => text.push(format!("{error:#}")),
             }
-        } else {
-            text.push(format!("It is a guest here. At its home {}, run `mosixctl explain {}`.", id.home, id.pid));
+        } else if id.pid > 0 {
+            text.push(format!("At its home {}, run `mosixctl explain {}`.", id.home, id.pid));
         }
     }
     let mut found = events::ask(client, &about(subject))?.events;

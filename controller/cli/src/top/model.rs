@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use mosix_wire::control::{GuestRow, NodeRow, Paging, ProcessRow, Status};
 use mosix_wire::events::Event;
 use mosix_wire::format::natural;
+use mosix_wire::jobs::JobState;
+use mosix_wire::users::Home;
 use ratatui::layout::Size;
 
 use super::details::Details;
@@ -33,6 +35,8 @@ pub(crate) struct Snapshot {
     pub(crate) status: Option<Status>,
     pub(crate) processes: Vec<ProcessRow>,
     pub(crate) guests: Vec<GuestRow>,
+    /// What each home has; none in a record.
+    pub(crate) homes: Vec<Home>,
     /// By PID on this node.
     pub(crate) details: BTreeMap<i32, Details>,
     /// New ones, oldest first; all if a record is played.
@@ -77,7 +81,7 @@ pub(crate) enum Wish {
     Play(Control),
 }
 
-/// A process by its home, and its pid there.
+/// A process by its home, and its pid there. A parked job has a negative number instead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProcessId {
     pub(crate) home: String,
@@ -96,7 +100,7 @@ pub(crate) enum Subject {
     },
 }
 
-/// A process of this home, or a guest.
+/// A process of any home, or a parked job.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Process {
     pub(crate) id: ProcessId,
@@ -114,9 +118,44 @@ pub(crate) struct Process {
     pub(crate) details: Details,
 }
 
+impl Process {
+    fn of(home: &str, row: ProcessRow) -> Self {
+        Self {
+            id: ProcessId { home: home.to_owned(), pid: row.pid },
+            command: row.command,
+            uid: row.uid,
+            node: row.node,
+            state: row.state,
+            since_s: row.since_s,
+            cpu_s: Some(row.cpu_s),
+            rss_bytes: row.rss_bytes,
+            details: Details::default(),
+            moves: Some(row.moves),
+            paging: row.paging,
+        }
+    }
+
+    fn parked(home: &Home) -> impl Iterator<Item = Self> {
+        home.jobs.iter().zip(1..).filter(|(job, _)| job.state == JobState::Parked).map(|(job, number): (_, i32)| Self {
+            id: ProcessId { home: home.name.clone(), pid: -number },
+            command: format!("{} (job {})", job.command, job.job.as_deref().unwrap_or_default()),
+            uid: job.uid,
+            node: "-".to_owned(),
+            state: "parked".to_owned(),
+            since_s: 0.0,
+            cpu_s: None,
+            rss_bytes: 0,
+            details: Details::default(),
+            moves: None,
+            paging: None,
+        })
+    }
+}
+
 /// Order of processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sort {
+    User,
     Node,
     Command,
     Cpu,
@@ -128,6 +167,7 @@ pub(crate) enum Sort {
 impl Sort {
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::User => "user",
             Self::Node => "node",
             Self::Command => "command",
             Self::Cpu => "CPU",
@@ -139,7 +179,8 @@ impl Sort {
 
     fn next(self) -> Self {
         match self {
-            Self::Node => Self::Command,
+            Self::User => Self::Command,
+            Self::Node => Self::User,
             Self::Command => Self::Cpu,
             Self::Cpu => Self::Memory,
             Self::Memory => Self::Since,
@@ -151,6 +192,7 @@ impl Sort {
     fn compare(self, a: &Process, b: &Process) -> Ordering {
         // The largest are of most interest.
         let by = match self {
+            Self::User => (a.uid, natural(&a.node)).cmp(&(b.uid, natural(&b.node))),
             Self::Node => natural(&a.node).cmp(&natural(&b.node)),
             Self::Command => a.command.cmp(&b.command),
             Self::Cpu => b.cpu_s.unwrap_or(0.0).total_cmp(&a.cpu_s.unwrap_or(0.0)),
@@ -226,7 +268,7 @@ impl Model {
             notice: None,
             view: View::Tables,
             focus: Focus::Processes,
-            sort: Sort::Node,
+            sort: Sort::User,
             is_reversed: false,
             filter: String::new(),
             node: None,
@@ -250,21 +292,11 @@ impl Model {
         }
     }
 
-    fn show(&mut self, Snapshot { status, processes, guests, details, events, playing }: Snapshot) {
+    fn show(&mut self, Snapshot { status, processes, guests, homes, details, events, playing }: Snapshot) {
         let this = status.as_ref().map(|status| status.this_node.clone()).unwrap_or_default();
-        let own = processes.into_iter().map(|row| Process {
-            id: ProcessId { home: this.clone(), pid: row.pid },
-            command: row.command,
-            uid: row.uid,
-            node: row.node,
-            state: row.state,
-            since_s: row.since_s,
-            cpu_s: Some(row.cpu_s),
-            rss_bytes: row.rss_bytes,
-            details: details.get(&row.pid).cloned().unwrap_or_default(),
-            moves: Some(row.moves),
-            paging: row.paging,
-        });
+        let own = processes
+            .into_iter()
+            .map(|row| Process { details: details.get(&row.pid).cloned().unwrap_or_default(), ..Process::of(&this, row) });
         let guests = guests.into_iter().map(|row| Process {
             id: ProcessId { home: row.home, pid: row.home_pid },
             command: row.command,
@@ -278,7 +310,14 @@ impl Model {
             moves: None,
             paging: None,
         });
-        self.processes = own.chain(guests).collect();
+        let others = homes.iter().filter(|home| home.name != this);
+        let others = others.flat_map(|home| home.processes.iter().map(|row| Process::of(&home.name, row.clone())));
+        let all = others.chain(homes.iter().flat_map(Process::parked)).chain(own).chain(guests);
+        self.processes = all.map(|process| (process.id.clone(), process)).collect::<BTreeMap<_, _>>().into_values().collect();
+        let users: BTreeMap<_, _> = homes.iter().map(|home| (&home.name, &home.users)).collect();
+        for process in self.processes.iter_mut().filter(|process| process.details.user.is_none()) {
+            process.details.user = users.get(&process.id.home).and_then(|names| names.get(&process.uid)).cloned();
+        }
         (self.status, self.trouble) = (status, None);
         self.playing = playing;
         if playing.is_some() {
@@ -316,7 +355,10 @@ impl Model {
         let has = |text: &str| text.to_lowercase().contains(&filter);
         let fits = |process: &&Process| {
             let Process { id, command, node, state, .. } = process;
-            filter.is_empty() || [command, node, &id.home, state].into_iter().any(|text| has(text)) || id.pid.to_string().contains(&filter)
+            let user = &process.details.user.clone().unwrap_or_else(|| process.uid.to_string());
+            filter.is_empty()
+                || [command, node, &id.home, state, user].into_iter().any(|text| has(text))
+                || id.pid.to_string().contains(&filter)
         };
         self.processes.iter().filter(fits).collect()
     }
@@ -360,7 +402,7 @@ impl Model {
             Focus::Processes => {
                 let shown = self.shown();
                 let process = shown.get(self.process_at(&shown))?;
-                let is_own = process.id.home == self.this_node();
+                let is_own = process.id.home == self.this_node() && process.id.pid > 0;
                 Some(Subject::Process { id: process.id.clone(), command: process.command.clone(), is_own })
             }
         }

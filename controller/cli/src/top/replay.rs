@@ -94,6 +94,7 @@ impl Player {
         let has_ended = self.recording.next_ms().is_none();
         let View { this_node, health, nodes, processes, guests } = self.recording.view().clone();
         Snapshot {
+            homes: Vec::new(),
             details: [].into(),
             status: Some(Status { health, this_node, balance: None, observed: None, nodes }),
             processes,

@@ -45,6 +45,7 @@ fn snapshot(nodes: usize, processes: i32) -> Snapshot {
         GuestRow { pid: 900, home: "ws3".into(), home_pid: 77, command: "visitor".into(), uid: 1000, since_s: 1.0, rss_bytes: 1 << 20 };
     let of = Move { id: "1-1".into(), pid: 1, command: "job1".into(), from: "ws1".into(), to: "ws2".into(), ..Move::default() };
     Snapshot {
+        homes: Vec::new(),
         details: [].into(),
         status: Some(Status {
             health: format!("{nodes} of {nodes} nodes up"),

@@ -11,7 +11,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_protocol::peer::Opening;
 use mosix_scheduler::Node;
 use mosix_wire::checkpoint::{Checkpoint, Manifest, Plan, numbers};
@@ -74,6 +74,7 @@ async fn offer(node: &Node, to: &str, header: &Header) -> Result<Option<Stream>>
 
 /// Sends one to another node.
 pub(super) async fn send(node: &Node, to: &str, plan: &Plan, number: u32, Bounds { keep, max_bytes }: Bounds) -> Result<()> {
+    ensure!(node.identity.members().role(to).holds.is_all(), "its role does not allow it to hold the processes of all users");
     let from = plan.dir.join(number.to_string());
     let (own, dir) = (from.clone(), plan.dir.clone());
     let header = spawn_blocking(move || {
@@ -99,6 +100,7 @@ pub(crate) async fn take(node: &Node, peer: &PeerName, mut stream: impl AsyncRea
     let (header, answer) = match node.config.node.accept_guests {
         // Who can write files here is root.
         false => (header, Answer::Refused("the node accepts nothing from other nodes (`node.accept_guests`)".to_owned())),
+        true if let Err(why) = node.identity.members().permit_sender(&home, 0) => (header, Answer::Refused(why.to_string())),
         true => spawn_blocking(move || prepare(header, &home)).await?,
     };
     say(&mut stream, &answer).await?;

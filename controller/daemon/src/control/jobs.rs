@@ -62,6 +62,7 @@ pub(crate) async fn answer_peer(daemon: &Rc<Daemon>, peer: &str, mut stream: Uni
     match timeout(STALL, hear(&mut stream)).await?? {
         Message::Call { uid, call } => {
             let answering = async {
+                daemon.node.identity.members().permit_sender(peer, uid)?;
                 if call != Call::List {
                     expect_takes_orders(daemon)?;
                 }
@@ -71,19 +72,24 @@ pub(crate) async fn answer_peer(daemon: &Rc<Daemon>, peer: &str, mut stream: Uni
         }
         Message::Invoke { uid, invocation } => {
             let answering = async {
-                expect_takes_orders(daemon)?;
+                if !mosix_wire::users::PUBLIC.contains(&invocation.procedure.as_str()) {
+                    daemon.node.identity.members().permit_sender(peer, uid)?;
+                    expect_takes_orders(daemon)?;
+                }
                 dispatch(daemon, Caller { uid, pid: None }, invocation).await
             };
             peers::reply(&mut stream, answering).await
         }
         Message::Check { layout, take, originals } => {
             let checking = async {
+                daemon.node.identity.members().permit(peer, &daemon.node.config.name, layout.uid)?;
                 let are_pids_free = arrival::check(&daemon.jobs, *layout, take.clone()).await?;
                 directories::expect_room(&daemon.jobs, take, &originals).await.map(|()| are_pids_free)
             };
             peers::reply(&mut stream, checking).await
         }
         Message::Offer(offer) => arrival::receive(&daemon.jobs, peer, *offer, &mut stream).await,
+        Message::Keys(call) => peers::reply(&mut stream, crate::keys::answer(&daemon.membership, peer, call)).await,
         Message::Verdict { job, epoch } => peers::reply(&mut stream, arrival::verdict(&daemon.jobs, &job, epoch)).await,
     }
 }

@@ -4,6 +4,7 @@
 
 mod at_home;
 mod doctor;
+pub(crate) mod homes;
 mod jobs;
 mod procedures;
 mod report;

@@ -3,18 +3,21 @@
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
+use mosix_keeper::launch::Start;
 use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
 use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
 use mosix_wire::control::Stance;
 use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure, Releases};
+use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure, Releases, ReplaceKey};
+use mosix_wire::users::{ListHome, ListHomes, Usage};
 use serde_json::Value;
 
+use super::homes;
 use crate::daemon::Daemon;
 use crate::jobs::drain::drain;
 use crate::jobs::protection::{self, PassSchedules};
-use crate::jobs::{Caller, directories, overview};
+use crate::jobs::{Caller, directories, overview, start};
 
 pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
@@ -39,6 +42,11 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
         Fetched::NAME => run(arguments, async |report| directories::fetched(&daemon.jobs, caller, report).await).await,
         ForceRemove::NAME => run(arguments, async |request| directories::force_remove(&daemon.jobs, caller, request).await).await,
         PassSchedules::NAME => run(arguments, async |passed| protection::receive(&daemon.jobs, caller, passed).await).await,
+        Start::NAME => run(arguments, async |order| start::start(&daemon.jobs, caller, order).await).await,
+        ListHome::NAME => run(arguments, async |_: ListHome| homes::own(daemon).await).await,
+        ListHomes::NAME => run(arguments, async |_: ListHomes| Ok(homes::all(daemon).await)).await,
+        Usage::NAME => run(arguments, async |usage: Usage| daemon.lending.loans(usage.since_s).await).await,
+        ReplaceKey::NAME => run(arguments, async |_: ReplaceKey| crate::keys::replace_own(&daemon.membership, caller).await).await,
         name => bail!("the mosixd of {} is too old for `{name}`: upgrade it", daemon.node.config.name),
     }
 }

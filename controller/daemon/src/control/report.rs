@@ -69,7 +69,7 @@ pub(crate) fn view(daemon: &Daemon) -> View {
     View { this_node, health, nodes, processes: processes(daemon, false), guests: guests(daemon) }
 }
 
-fn is_up(row: &NodeRow) -> bool {
+pub(super) fn is_up(row: &NodeRow) -> bool {
     matches!(row.state.as_str(), "up" | "closed")
 }
 

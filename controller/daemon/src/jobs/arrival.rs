@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_criu::images::credentials::Credentials;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
 use mosix_sys::fail_point::FailPoint;
+use mosix_transfer::admitted::Admitted;
 use mosix_wire::format::bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -49,10 +51,11 @@ pub(crate) async fn verdict(jobs: &Jobs, name: &str, epoch: u32) -> Result<Verdi
 /// The new home's side of a handover.
 pub(crate) async fn receive(jobs: &Jobs, peer: &str, Offer { record, files }: Offer, stream: &mut UnixStream) -> Result<()> {
     let receiving = async {
+        jobs.node.identity.members().permit(peer, &jobs.node.config.name, record.uid)?;
         let _claim = jobs.claim(&record.name)?;
         let mut job = admit(jobs, record, &files).await?;
         let mut turn = None;
-        match take(jobs, &mut job, &files, stream, &mut turn).await {
+        match take(jobs, (peer, &mut job), &files, stream, &mut turn).await {
             Ok(()) => jobs.note(&job.record.name, &format!("was handed over by {peer}")),
             Err(error) if *job.state() == State::Arriving => return drop_offer(&mut job).await.and(Err(error)),
             Err(error) => return Err(error),
@@ -88,7 +91,7 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
 /// `turn` gets the right to unpack directories, which the caller keeps until a failure is undone.
 async fn take<'a>(
     jobs: &'a Jobs,
-    job: &mut Job,
+    (peer, job): (&str, &mut Job),
     files: &[(String, u64)],
     stream: &mut UnixStream,
     turn: &mut Option<MutexGuard<'a, ()>>,
@@ -106,6 +109,7 @@ async fn take<'a>(
             Layout::load(&folder)
         })
         .await?;
+        check_privileges(jobs, peer, job, &layout).await?;
         if !layout.archives.is_empty() {
             *turn = Some(jobs.unpacking.lock().await);
         }
@@ -119,6 +123,22 @@ async fn take<'a>(
     // A drain that has begun meanwhile does not know of this job.
     expect_open(jobs)?;
     peers::working(stream, resumption::release(jobs, vec![job], keepers)).await
+}
+
+/// With restricted roles, the images must be those of the user for whom the job was admitted. Its keeper checks its files.
+async fn check_privileges(jobs: &Jobs, peer: &str, job: &Job, layout: &Layout) -> Result<()> {
+    let members = jobs.node.identity.members();
+    let roles = [&members.role(peer).sends, &members.role(&jobs.node.config.name).holds];
+    let roles: Vec<_> = roles.into_iter().filter(|ids| !ids.is_all()).cloned().collect();
+    if roles.is_empty() {
+        return Ok(());
+    }
+    let claimed = Credentials::new(vec![layout.uid], vec![layout.gid, job.record.gid], 0);
+    blocking(job, move |job| {
+        let admitted = Admitted::user(job.record.uid, roles);
+        admitted.check(&claimed).and_then(|()| admitted.check_images(&job.folder.images()))
+    })
+    .await
 }
 
 /// Deletes all that an offer has brought.

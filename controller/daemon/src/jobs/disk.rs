@@ -186,7 +186,8 @@ impl Job {
     }
 
     pub(super) fn clear(&self) -> Result<()> {
-        HISTORY.iter().map(|name| self.folder.0.join(name)).filter(|path| path.exists()).try_for_each(fs::remove_file)?;
+        let names = HISTORY.iter().chain([&mosix_keeper::launch::FILE]);
+        names.map(|name| self.folder.0.join(name)).filter(|path| path.exists()).try_for_each(fs::remove_file)?;
         super::protection::discard(&self.folder)?;
         self.folder.remove_images()
     }

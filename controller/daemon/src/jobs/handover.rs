@@ -32,6 +32,10 @@ pub(super) async fn choose(jobs: &Jobs, wanted: Option<&str>, layout: &Layout, t
     let mut second_best = None;
     let mut reasons = BTreeMap::<String, Vec<&str>>::new();
     for name in names {
+        if let Err(why) = jobs.node.identity.members().permit(own, name, layout.uid) {
+            reasons.entry(why.to_string()).or_default().push(name);
+            continue;
+        }
         let originals = directories::originals_on(jobs, name, take).await?;
         let question = Message::Check { layout: layout.clone().into(), take: take.to_vec(), originals };
         match peers::ask(&jobs.node, name, &question).await {

@@ -8,6 +8,7 @@
 //! | [`departure`], [`handover`] | parks a job or hands it over, after [`gather`] has brought it home |
 //! | [`drain`] | does that with all jobs at once |
 //! | [`saving`], [`resumption`] | the steps into and out of images, for one job or several |
+//! | [`start`] | a job that begins under a keeper |
 //! | [`arrival`] | accepts a job of another node |
 //! | [`directories`] | the directories that it takes along |
 //! | [`protection`] | continues its periodic checkpoints |
@@ -29,6 +30,7 @@ pub(crate) mod peers;
 pub(crate) mod protection;
 mod resumption;
 mod saving;
+pub(crate) mod start;
 mod tasks;
 pub(crate) mod upkeep;
 

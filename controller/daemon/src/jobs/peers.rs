@@ -46,6 +46,7 @@ pub(crate) enum Message {
         originals: Vec<PathBuf>,
     },
     Offer(Box<Offer>),
+    Keys(crate::keys::Call),
     /// What has become of the job that was committed in this epoch?
     Verdict {
         job: String,
@@ -79,7 +80,7 @@ fn silent(to: &str) -> MoveError {
     MoveError::transient(format!("{to} does not answer, or its mosixd is too old for this command"))
 }
 
-pub(super) async fn open(node: &Node, to: &str, message: &Message) -> Result<Stream> {
+pub(crate) async fn open(node: &Node, to: &str, message: &Message) -> Result<Stream> {
     ensure!(node.id_of(to).is_some(), "there is no node {to}: `mosixctl status` lists them");
     let opening = async {
         let mut stream = node.tls.connect(to, node.config.connect_timeout()).await?;
@@ -90,7 +91,7 @@ pub(super) async fn open(node: &Node, to: &str, message: &Message) -> Result<Str
     opening.await.with_context(|| silent(to))
 }
 
-pub(super) async fn answer<T: DeserializeOwned>(stream: &mut Stream, from: &str) -> Result<T> {
+pub(crate) async fn answer<T: DeserializeOwned>(stream: &mut Stream, from: &str) -> Result<T> {
     loop {
         match timeout(SILENCE, hear(stream)).await.ok().and_then(Result::ok).ok_or_else(|| silent(from))? {
             Response::Working => {}

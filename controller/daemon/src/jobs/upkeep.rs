@@ -11,7 +11,7 @@ use mosix_policy::Stance;
 
 use super::disk::Job;
 use super::resumption::{Company, resume_with};
-use super::{Jobs, arrival, blocking, directories, handover, protection, tasks};
+use super::{Jobs, arrival, blocking, directories, handover, protection, start, tasks};
 
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -59,6 +59,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
         State::New | State::Arriving | State::Leaving(_) => true,
         State::Parked => is_due(&job),
         State::Running if protection::is_suspended(&job.folder) => true,
+        State::Running if start::is_due_again(&job)? => true,
         _ => has_expired(&job, keep),
     };
     if !has_work && Frozen::load(&job.folder)?.is_none() {
@@ -81,6 +82,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
             ensure!(stuck.is_empty(), "these jobs stay parked: {}", stuck.join(", "));
             Ok(())
         }
+        State::Running if start::is_due_again(&job)? => start::run(jobs, &mut job).await,
         State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => directories::expire(jobs, &job).await,
         _ => Ok(()),
     }

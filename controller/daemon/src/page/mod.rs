@@ -8,12 +8,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use history::{History, STEP};
 use mosix_wire::events::{Event, Query, What};
+use mosix_wire::users::Home;
 use mosix_wire::view::View;
 use mosix_wire::words::sentence;
 use serde::Serialize;
 use tokio::task::spawn_local;
 
-use crate::control::view;
+use crate::control::{homes, view};
 use crate::daemon::Daemon;
 use crate::http::{Request, Response};
 use crate::recorder::Found;
@@ -48,6 +49,8 @@ struct State<'a> {
     time_ms: u64,
     #[serde(flatten)]
     view: View,
+    /// The processes and jobs of all homes.
+    homes: Vec<Home>,
     /// Oldest first.
     events: Vec<Told>,
     /// Number of the last event.
@@ -88,8 +91,9 @@ impl Page {
         let after = request.query.strip_prefix("after=").and_then(|number| number.parse().ok());
         self.daemon.older.refresh().await;
         let found = self.daemon.recorder.find(Query { after, details: true, limit: LOOKED_AT, ..Query::default() }).await;
+        let homes = homes::all(&self.daemon).await;
         let history = self.history.borrow();
-        state(view(&self.daemon), found, after.is_none().then_some(&history))
+        state(view(&self.daemon), homes, found, after.is_none().then_some(&history))
     }
 }
 
@@ -103,14 +107,14 @@ fn file(request: &Request) -> Response {
     }
 }
 
-fn state(view: View, Found { mut events, last, .. }: Found, history: Option<&History>) -> Response {
+fn state(view: View, homes: Vec<Home>, Found { mut events, last, .. }: Found, history: Option<&History>) -> Response {
     events.retain(|event| !matches!(event.what, What::Load { .. } | What::Unknown));
     let old = events.len().saturating_sub(MAX_EVENTS);
     let events =
         events.into_iter().skip(old).map(|event| Told { sentence: sentence(&event), is_detail: event.is_detail(), event }).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let state = State { version: mosix_wire::release!(), time_ms, view, events, last, history };
+    let state = State { version: mosix_wire::release!(), time_ms, view, homes, events, last, history };
     match serde_json::to_string(&state) {
         Ok(text) => Response::new("application/json", text),
         Err(error) => Response::refusal("500 Internal Server Error", &error.to_string()),

@@ -27,11 +27,20 @@ function seconds(value) {
   return hours < 48 ? `${hours} h ${minutes % 60} min` : `${Math.floor(hours / 24)} days`;
 }
 
-/** Own processes and guests in one form. */
-function allProcesses({ this_node, processes = [], guests = [] }) {
-  const own = processes.map((row) => ({ ...row, home: this_node, key: row.pid }));
-  const others = guests.map((row) => ({ ...row, node: this_node, state: "guest", pid: row.home_pid, key: row.pid }));
-  return [...own, ...others];
+/** The processes and parked jobs of all homes in one form, by user. A guest is shown even if its home does not answer. */
+function allProcesses({ this_node, processes = [], guests = [], homes = [] }) {
+  const rows = new Map();
+  const add = (row) => rows.set(`${row.home} ${row.job ?? row.pid}`, row);
+  for (const { name, processes, jobs } of homes) {
+    if (name !== this_node) processes.forEach((row) => add({ ...row, home: name }));
+    const parked = jobs.filter((job) => job.state === "parked");
+    parked.forEach((job) => add({ ...job, command: `${job.command} (job ${job.job})`, home: name, node: "-", pid: "-" }));
+  }
+  processes.forEach((row) => add({ ...row, home: this_node }));
+  guests.forEach((row) => add({ ...row, node: this_node, state: "guest", pid: row.home_pid }));
+  const users = new Map(homes.map(({ name, users }) => [name, users]));
+  const all = [...rows].map(([key, row]) => ({ ...row, key, user: users.get(row.home)?.[row.uid] ?? row.uid }));
+  return all.sort((one, other) => one.uid - other.uid);
 }
 
 /** Adds new events, and drops the start event of each move that has ended. */
@@ -57,9 +66,9 @@ function showProcesses(processes) {
   const orDash = (value, words) => (value === undefined ? "-" : words(value));
   sync($("#processes tbody"), shown.slice(0, MAX_PROCESSES), (row) => row.key, () => copy("process-template"), (line, row) => {
     const state = [row.state, ...loans(row.paging)].join(", ");
-    const texts = [row.command, row.pid, row.home, row.node, state, orDash(row.cpu_s, seconds), bytes(row.rss_bytes), orDash(row.moves, String), seconds(row.since_s)];
+    const texts = [row.command, row.user, row.pid, row.home, row.node, state, orDash(row.cpu_s, seconds), orDash(row.rss_bytes, bytes), orDash(row.moves, String), orDash(row.since_s, seconds)];
     texts.forEach((text, at) => write(line.cells[at], String(text)));
-    line.dataset.where = row.state === "guest" ? "guest" : row.node === row.home ? "home" : "away";
+    line.dataset.where = row.state === "guest" ? "guest" : row.node === row.home || row.job ? "home" : "away";
   });
   $("#no-processes").hidden = shown.length > 0;
   const more = shown.length - MAX_PROCESSES;

@@ -65,7 +65,9 @@ fn made_up(request: &Request) -> Response {
     };
     let mut history = History::default();
     (0..9).for_each(|_| history.add(&view.nodes));
-    state(view, Found { events, has_more: false, last: 3 }, Some(&history))
+    let home =
+        r#"{"name": "ws4", "users": {"1001": "<b>"}, "jobs": [{"job": "ws4-1", "uid": 1001, "command": "solver", "state": "parked"}]}"#;
+    state(view, vec![serde_json::from_str(home).unwrap()], Found { events, has_more: false, last: 3 }, Some(&history))
 }
 
 /// Serves it while `look` looks at it; that gets address and port.
@@ -135,7 +137,9 @@ async fn a_browser_shows_nodes_processes_and_moves() {
     // Errors of scripts, and whatever the content security policy forbids.
     assert!(!log.contains("CONSOLE"), "{log}");
     let sentence = "&lt;i&gt;burn (4711) moved from ws1 to ws2 in 90.0 ms, frozen for 12.0 ms";
-    for wanted in ["data-link=\"live\"", "data-key=\"ws4\"", "visitor", "1 min", "6.0 on 8 CPUs", sentence] {
+    for wanted in
+        ["data-link=\"live\"", "data-key=\"ws4\"", "visitor", "solver (job ws4-1)", "&lt;b&gt;", "1 min", "6.0 on 8 CPUs", sentence]
+    {
         assert!(page.contains(wanted), "no {wanted:?} in {page}\n{log}");
     }
     assert!(!page.contains("begins to move"), "{page}");

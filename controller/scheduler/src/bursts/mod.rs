@@ -214,7 +214,7 @@ impl Placer {
         let waiting = Waiting {
             forecast,
             kappa: results::kappa(scheduler, pid.cast_unsigned(), job.comm),
-            affinity: &(self.affinity)(pid),
+            affinity: &crate::shares::with_roles(&self.scheduler, pid, (self.affinity)(pid)),
             age_s: now.saturating_duration_since(job.started).as_secs_f64(),
             queue: jobs.count(|job| job.is_undecided() && job.is_awake()),
             is_spread: jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,

@@ -13,6 +13,7 @@
 pub mod calls;
 mod cores;
 pub mod cpu_time;
+pub mod credentials;
 pub mod donor;
 pub mod external;
 pub mod far;

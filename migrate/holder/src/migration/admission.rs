@@ -31,6 +31,7 @@ impl Admission {
         if node.closing.get() && !group.is_at_home() {
             return Err(MoveError::new(Cause::Refused, "the node takes no guests at present").context(name));
         }
+        super::roles::check_offer(group).map_err(|error| error.context(name))?;
         room::expect(&node.config.state_dir, room::of_memory(takes, group.request.memory_bytes))
             .map_err(|why| MoveError::new(Cause::NoRoom, why).context(name))?;
         let lease = node.config.move_timeout() + node.config.copy_timeout() + LEASE_SLACK;

@@ -23,6 +23,7 @@ use super::admission::Admission;
 use super::body::{Body, BodyEvent, ReceivingThread};
 use super::filling::Filling;
 use super::hop_state::{HopState, Input};
+use super::roles;
 use super::setup::setup;
 use crate::files::homecoming::Return;
 use crate::network::namespace::Network;
@@ -329,6 +330,12 @@ impl GuestTask {
 
     async fn restore(&mut self, received: Result<Carried, MoveError>) {
         drop(self.arrival.body.take_thread());
+        let received = match received {
+            Ok(carried) => {
+                roles::check_images(&self.group, self.arrival.body.images_dir()).await.map(|()| carried).map_err(|error| classify(&error))
+            }
+            failed => failed,
+        };
         match received.and_then(|carried| self.start_pager().map(|is_post_copy| (carried, is_post_copy))) {
             Ok((carried, is_post_copy)) => {
                 FailPoint::Received.reach();
@@ -365,6 +372,9 @@ impl GuestTask {
     /// Adds to the held copy what CRIU does not restore.
     async fn prepare(&mut self) {
         FailPoint::Restored.reach();
+        if let Err(error) = roles::check_files(&self.group, self.arrival.body.images_dir()).await {
+            return self.restore_failed(classify(&error)).await;
+        }
         let (group, arrival) = (&self.group, &mut self.arrival);
         if !arrival.precedes_program {
             group.info.borrow_mut().needs.record_programs();

@@ -16,5 +16,6 @@ pub(crate) mod hop;
 pub(crate) mod hop_state;
 pub(crate) mod recall;
 pub(crate) mod requests;
+mod roles;
 mod setup;
 pub(crate) mod source;

@@ -96,6 +96,13 @@ pub(crate) async fn run(
         task.group.host.unregister(stamp);
         return tracing::error!("cannot accept a guest: {error}");
     }
+    // The cgroup of a split-off group counts in that of its guest.
+    if origin.is_none() && !task.group.is_at_home() {
+        let (group, state_dir) = (&task.group, &task.group.node().config.state_dir);
+        if let Err(error) = mosix_sys::bookings::open_account(cgroup, group.process.uid, &group.home, state_dir) {
+            tracing::warn!("`mosixctl usage` will lack the CPU time of a guest: {error}");
+        }
+    }
     let (reader, writer) = tokio::io::split(stream);
     let writer_task = outgoing.write_beside(writer, FromHolder::Beat, task.links.lease().beat(), pulse.beaten());
     // The loss of the stream is noticed when reading.

@@ -4,8 +4,9 @@ use mosix_commit::{Event as On, Input, MigrationId};
 use mosix_eligibility::eligible::{Channel, ChannelKind};
 use mosix_eligibility::facts::{Sockets, has_arrays, has_semaphores};
 use mosix_eligibility::program::Program;
-use mosix_protocol::local::MoveError;
+use mosix_protocol::local::{Cause, MoveError};
 use mosix_runtime::sys;
+use mosix_sys::procfs;
 use mosix_transfer::failure::classify;
 use mosix_transfer::span;
 use tracing::Instrument;
@@ -121,8 +122,21 @@ impl DeputyTask {
         Ok(())
     }
 
+    /// A holder can act at home as each user ID of its guest.
+    fn check_roles(&self, order: &MoveOrder) -> Result<(), MoveError> {
+        let (members, target) = (self.node.identity.members(), self.node.name_of(order.target));
+        if !members.has_roles() {
+            return Ok(());
+        }
+        let statuses = self.plan.members().filter_map(|member| procfs::leader_text(member.pid, "status").ok());
+        let uids = statuses.flat_map(|status| procfs::list::<u32>(procfs::field(&status, "Uid").unwrap_or_default()).collect::<Vec<_>>());
+        let permit = |uid| members.permit(self.node.identity.name(), &target, uid);
+        uids.chain([self.plan.root.uid]).try_for_each(permit).map_err(|why| MoveError::new(Cause::Unfit, why))
+    }
+
     /// Opens home's ends of the channels, before anything is frozen.
     async fn prepare(&mut self, order: &MoveOrder) -> Result<(), MoveError> {
+        self.check_roles(order)?;
         self.examine_surroundings(order).await?;
         let is_first_move = self.body.is_some() || self.splits.is_splitting();
         // A guest cannot have both the network and the copy of an array.

@@ -48,6 +48,7 @@ impl DeputyTask {
             }
         }
 
+        self.members.alive().first().copied().into_iter().for_each(mosix_sys::keeper::report_loss);
         // The event comes last: it can restart the job from a checkpoint, which truncates the job's output files.
         let user = match on_own_thread(move || User::from_uid(uid.into())).await {
             Some(Ok(Some(user))) => format!("{} (UID {uid})", clean(&user.name)),

@@ -10,15 +10,17 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result};
 use mosix_criu::freezer::Freezer;
-use mosix_wire::jobs::Input;
+use mosix_wire::jobs::{Input, Stream};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
 use crate::joint::Pace;
+use crate::launch::Launch;
 use crate::links::Examination;
 use crate::store::Folder;
+use crate::store::output::Log;
 
 /// A job to resume. If its PIDs are in use, the keeper is started in new PID and mount namespaces.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -75,6 +77,42 @@ pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order, pace: Pace, sock
     let has_lost_terminal = job.has_shell() && job.links.boot != crate::store::boot();
     keeper.serve(streams, has_lost_terminal.then_some(manifest.checkpoint.pid));
     Ok(())
+}
+
+/// The keeper of a job that has no images.
+pub(crate) fn start(site: &Site, folder: &Folder) -> Result<()> {
+    let _lock = folder.lock("keeper")?;
+    detach(site, 1)?;
+    let mut launch = Launch::load(folder)?.context("the job has been removed")?;
+    let (pid, outputs) = launch.spawn(&site.limits)?;
+    let commit = || {
+        if launch.has_rebooted() {
+            Log::open(folder)?.append(Stream::Stderr, launch.take_retry(folder, "its home went down")?.as_bytes())?;
+        }
+        let streams = streams::Streams::of_outputs(outputs)?;
+        crate::answer(Ok(pid));
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
+        let record = folder.record()?.filter(|record| record.roots == [pid]).context("mosixd has not committed the job")?;
+        anyhow::Ok((serve::Keeper::new(site, folder, record.ledger.epoch)?, streams))
+    };
+    let (keeper, streams) = commit().inspect_err(|_| kill_descendants())?;
+    crate::answer(Ok(()));
+    keeper.serve(streams, None);
+    Ok(())
+}
+
+/// A keeper adopts the children of each process that it kills.
+fn kill_descendants() {
+    let own = std::process::id().cast_signed();
+    loop {
+        for child in mosix_sys::procfs::children(own, own).unwrap_or_default() {
+            // It cannot have been reaped.
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), nix::sys::signal::SIGKILL);
+        }
+        if nix::sys::wait::wait() == Err(nix::Error::ECHILD) {
+            return;
+        }
+    }
 }
 
 /// Runs as PID 1 of a namespace that several jobs share.

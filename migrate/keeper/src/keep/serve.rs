@@ -1,9 +1,10 @@
 //! The keeper's loop. While the disk or the log is full, it reads no output, so that the job waits as for any slow reader.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -17,6 +18,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use super::streams::Streams;
 use super::{Reply, Request};
 use crate::Site;
+use crate::launch::Launch;
 use crate::store::output::{Log, RECORD_BYTES};
 use crate::store::{Folder, Progress};
 
@@ -35,7 +37,10 @@ const DRAIN_READS: usize = 32;
 pub(super) struct Keeper {
     folder: Folder,
     epoch: u32,
-    roots: Vec<i32>,
+    /// Each with its PID in the record, which differs after a retry.
+    roots: BTreeMap<i32, i32>,
+    /// Set if the job may be started again, in these cgroups.
+    launch: Option<(Launch, Vec<PathBuf>)>,
     limit: u64,
     log: Log,
     /// Output that has been read, and is not in the log yet.
@@ -57,17 +62,21 @@ impl Keeper {
         })?;
         listener.set_nonblocking(true)?;
         let progress = folder.progress()?;
+        let mut launch = Launch::load(folder)?.filter(|launch| launch.retries() > 0);
+        launch.iter_mut().filter(|launch| launch.has_rebooted()).try_for_each(|launch| launch.store(folder))?;
+        let signals = [Signal::SIGCHLD, Signal::try_from(mosix_sys::keeper::LOSS)?].into_iter().collect();
         Ok(Self {
             folder: folder.clone(),
+            launch: launch.map(|launch| (launch, site.limits.clone())),
             epoch,
-            roots: folder.record()?.context("the job has been removed")?.roots,
+            roots: folder.record()?.context("the job has been removed")?.roots.into_iter().map(|pid| (pid, pid)).collect(),
             limit: site.output_bytes,
             log: Log::open(folder)?,
             unwritten: VecDeque::new(),
             stored: progress.statuses.len(),
             progress,
             listener,
-            exits: SignalFd::with_flags(&Signal::SIGCHLD.into(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
+            exits: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             waiters: VecDeque::new(),
         })
     }
@@ -108,12 +117,17 @@ impl Keeper {
 
     /// Returns whether children are left.
     fn reap(&mut self, streams: &mut Streams) -> bool {
-        while let Ok(Some(_)) = self.exits.read_signal() {}
+        self.take_signals(streams);
         loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if self.roots.contains(&pid.as_raw_pid()) && !self.is_superseded() => {
+            let exit = wait(WaitOptions::NOHANG);
+            // A loss is reported before the exit that it causes.
+            if matches!(exit, Ok(Some(_))) && self.take_signals(streams) {
+                continue;
+            }
+            match exit {
+                Ok(Some((pid, status))) if self.roots.contains_key(&pid.as_raw_pid()) && !self.is_superseded() => {
                     self.read(streams, DRAIN_READS);
-                    self.progress.statuses.entry(pid.as_raw_pid()).or_insert(status.as_raw());
+                    self.progress.statuses.entry(self.roots[&pid.as_raw_pid()]).or_insert(status.as_raw());
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => return true,
@@ -123,6 +137,38 @@ impl Keeper {
                 }
             }
         }
+    }
+
+    /// Returns whether a loss has ended the job's processes.
+    fn take_signals(&mut self, streams: &mut Streams) -> bool {
+        let signals = std::iter::from_fn(|| self.exits.read_signal().ok().flatten());
+        let losses = signals.filter(|signal| signal.ssi_signo.cast_signed() == mosix_sys::keeper::LOSS).count();
+        let may_retry = self.launch.as_ref().is_some_and(|(launch, _)| launch.retries() > 0);
+        if losses == 0 || !may_retry || !self.progress.statuses.is_empty() || self.is_superseded() {
+            return false;
+        }
+        super::kill_descendants();
+        // Other processes of this attempt may have been lost with the same node.
+        while let Ok(Some(_)) = self.exits.read_signal() {}
+        self.read(streams, DRAIN_READS);
+        if let Err(error) = self.retry(streams) {
+            self.unwritten.push_back((Stream::Stderr, format!("mosix: the job cannot start again: {error:#}\n").into()));
+            self.progress.statuses.extend(self.roots.values().map(|root| (*root, libc::SIGKILL)));
+        }
+        true
+    }
+
+    fn retry(&mut self, streams: &mut Streams) -> Result<()> {
+        let (launch, cgroups) = self.launch.as_mut().context("it has no command")?;
+        let line = launch.take_retry(&self.folder, "a process was lost with its node")?;
+        self.unwritten.push_back((Stream::Stderr, line.into()));
+        let (pid, outputs) = launch.spawn(cgroups)?;
+        *streams = Streams::of_outputs(outputs).inspect_err(|_| super::kill_descendants())?;
+        // After a resume the record may have several.
+        let mut recorded = std::mem::take(&mut self.roots).into_values();
+        self.roots.extend(recorded.next_back().map(|root| (pid, root)));
+        self.progress.statuses.extend(recorded.map(|root| (root, libc::SIGKILL)));
+        Ok(())
     }
 
     /// Whether the job has been saved again, so that the death of these processes is not its end.

@@ -48,6 +48,12 @@ impl Streams {
         Ok(streams)
     }
 
+    /// Of a job that has only a standard output and a standard error.
+    pub(super) fn of_outputs(pipes: [File; 2]) -> Result<Self> {
+        pipes.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
+        Ok(Self { own: [Stream::Stdout, Stream::Stderr].into_iter().zip(pipes).collect(), theirs: BTreeMap::new(), sockets: Vec::new() })
+    }
+
     /// The job's ends, by CRIU's names. The terminal may have two names, and CRIU closes the descriptor of each.
     pub(super) fn for_criu(&self, layout: &Layout) -> Result<Vec<(String, OwnedFd)>> {
         let ends = layout.ends.iter().flat_map(|end| end.keys.iter().filter_map(|key| Some((key.clone(), self.theirs.get(&end.stream)?))));

@@ -5,6 +5,7 @@
 //! | `job.json` | `mosixd` | the [`Record`] |
 //! | `progress.json` | the keeper | [`Progress`] |
 //! | `output`, `delivered` | the keeper, `mosixd` | [`output`] |
+//! | `launch.json` | `mosixd`, the keeper | [`crate::launch`] |
 //! | `frozen.json` | [`crate::save`] | the original, until it is settled |
 //! | `images/` | the same | a checkpoint, with the job's layout, links, unread input and archives |
 //! | `results/` | `mosixd` | [`crate::results`] |

@@ -5,3 +5,4 @@
 mod figures;
 mod model;
 mod restraint;
+mod shares;

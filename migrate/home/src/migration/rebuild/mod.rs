@@ -20,6 +20,7 @@ use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::FromHolder;
 use mosix_rebuild::{AtHome, Prepared};
 use mosix_runtime::scheduler::{Refusal, Reservation, closed_record};
+use mosix_transfer::admitted::Admitted;
 use mosix_transfer::failure::classify;
 use mosix_transfer::{Precopy, in_thread};
 use mosix_wire::tls::Stream;
@@ -268,10 +269,17 @@ impl DeputyTask {
         }
         let (channels, criu) = (self.ends_at_home()?, self.node.criu.clone());
         let kerndat = if let Ok(Precopy::Patched { kerndat, .. }) = self.node.precopy() { Some(kerndat) } else { None };
+        let source = self.node.name_of(self.info.borrow().node);
+        let is_restricted = self.info.borrow().node != self.node.id() && !self.node.identity.members().role(&source).holds.is_all();
+        let admitted = is_restricted.then(|| Admitted::stubs([self.plan.root.pid]));
         let rebuild = self.rebuild_mut().context("the move has ended")?;
         let at_home = AtHome { channels, regions: rebuild.transfer.regions(), locks: rebuild.locks.take() };
         let (dir, carried) = (rebuild.transfer.dir(), rebuild.carried.clone());
-        let prepared = in_thread(move || Prepared::new(dir.path(), &carried, at_home, &criu, kerndat.as_deref()));
+        let prepared = in_thread(move || {
+            // Files are opened with the IDs in the images.
+            admitted.iter().try_for_each(|admitted| admitted.check_images(dir.path()))?;
+            Prepared::new(dir.path(), &carried, at_home, &criu, kerndat.as_deref())
+        });
         self.later(async move {
             RebuildEvent::Prepared(Box::new(prepared.await.map_err(anyhow::Error::from).flatten().map_err(|error| classify(&error))))
         });

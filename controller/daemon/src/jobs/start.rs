@@ -1,0 +1,70 @@
+//! Starts a job under a keeper, for `mosixctl run --detach`, and again after its home went down.
+
+use anyhow::{Context, Result, ensure};
+use mosix_keeper::Place;
+use mosix_keeper::joint::JointTask;
+use mosix_keeper::launch::{Launch, Start};
+use mosix_keeper::store::{self, Ledger, Record, State};
+use mosix_policy::Stance;
+use mosix_wire::jobs::{JobRow, Stream};
+
+use super::disk::Job;
+use super::tasks::{self, Running};
+use super::{Caller, Jobs, blocking, list};
+use crate::checkpoints::now_ms;
+
+pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<JobRow> {
+    let (uid, pid) = (caller.uid, caller.pid.context("a job can be started only on its own node")?);
+    ensure!(!super::overview::is_drained(jobs) || jobs.rules.ordered() == Stance::Evict, "this node is being drained or stopped");
+    let prepare = move |disk: super::Disk| {
+        let launch = Launch::of_caller(order, uid, pid)?;
+        ensure!(disk.room(uid)? > 0, "there is no room for its output: see `mosixctl jobs --remove`, and `checkpoints.user_mib`");
+        Ok((launch, disk.new_name()?))
+    };
+    let (mut launch, name) = blocking(&jobs.disk, prepare).await?;
+    let claim = jobs.claim(&name)?;
+    let record = Record {
+        version: store::VERSION,
+        name,
+        created_ms: now_ms(),
+        uid,
+        gid: launch.gid(),
+        command: launch.command(),
+        roots: Vec::new(),
+        streams: vec![Stream::Stdout, Stream::Stderr],
+        taken: Vec::new(),
+        // In epoch 0 a job has a parent of its own, which would get a stand-in.
+        ledger: Ledger { epoch: 1, state: State::New },
+        resumes_after: None,
+        error: None,
+    };
+    let mut job = blocking(&jobs.disk, move |disk| disk.create(record)).await?;
+    let starting = async {
+        blocking(&job.folder, move |folder| launch.store(&folder)).await?;
+        run(jobs, &mut job).await
+    };
+    if let Err(error) = starting.await {
+        // The first error tells more.
+        let _ = job.remove().await;
+        return Err(error);
+    }
+    jobs.note(&job.record.name, "was started");
+    drop(claim);
+    list::row(jobs, &job).await
+}
+
+/// Whether a job was running when this machine went down, and has a retry left.
+pub(super) fn is_due_again(job: &Job) -> Result<bool> {
+    let Some(launch) = Launch::load(&job.folder)? else { return Ok(false) };
+    let is_lost = *job.state() == State::Running && !job.folder.has_keeper() && job.folder.progress()?.statuses.is_empty();
+    Ok(is_lost && launch.retries() > 0 && launch.has_rebooted() && !job.folder.images().exists())
+}
+
+/// The caller has claimed the job.
+pub(super) async fn run(jobs: &Jobs, job: &mut Job) -> Result<()> {
+    let mut keeper = Running::start(Place::Node, JointTask::Start(tasks::site(jobs)?, job.folder.clone())).await?;
+    job.record.roots = vec![keeper.answer().await?];
+    job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
+    keeper.close_input();
+    keeper.answer().await
+}
