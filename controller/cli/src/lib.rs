@@ -163,7 +163,9 @@ enum Command {
     /// Programs do not notice that they have moved: `hostname` prints this node's name wherever it runs. The node is printed if stderr is a terminal, and `mosixctl ps`
     /// shows it. The program starts here, so one that exits at once never moves.
     /// Without `--on`, a shell script stays here and its children spread.
-    #[command(after_help = "Exit codes: those of the program; 128 + signal if it was killed, 126 or 127 if it cannot start.")]
+    #[command(
+        after_help = "Exit codes: those of the program; 128 + signal if it was killed, 126 or 127 if it cannot start.\nWith --detach: 0 if it has started, else 1."
+    )]
     Run {
         /// Start it on this node instead (`home`: here)
         #[arg(long, value_name = "NODE", value_parser = values::node, add = complete::targets())]

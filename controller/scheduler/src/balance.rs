@@ -83,8 +83,8 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
         let own = scheduler.node.id();
         local.candidates.retain(|candidate| local.stance == Stance::Drain || candidate.home != own);
     }
-    bursts::leave_out_jobs(scheduler, &mut local);
     yielding::avoid(scheduler, &mut local);
+    let jobs = bursts::leave_out_jobs(scheduler, &mut local);
     let lives = |key: u64| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists();
     scheduler.backoff.unfit.borrow_mut().retain(lives);
     let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
@@ -96,7 +96,10 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
         observed.apply(&mut local, &mut after.borrow_mut());
         window = after.borrow();
     }
-    let unrestricted = shares::restrict(scheduler, &mut local, &window).filter(|_| scheduler.balance.get() != Balancing::Off);
+    let mut unrestricted = shares::restrict(scheduler, &mut local, &window).filter(|_| scheduler.balance.get() != Balancing::Off);
+    if let Some(unrestricted) = &mut unrestricted {
+        unrestricted.candidates.extend(jobs);
+    }
     for _ in 0..MAX_SLOW_LINKS {
         let case = Case::decide(&scheduler.params, &local, &window, scheduler.node.now_s(), &mut *scheduler.node.rng.borrow_mut(), &tried);
         let (action, why) = (case.outcome.action, case.outcome.explanation.in_words(&|id| scheduler.node.name_of(id)));

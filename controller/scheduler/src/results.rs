@@ -102,6 +102,10 @@ pub(crate) struct Evaluation {
 }
 
 impl Evaluation {
+    fn needs_home(&self) -> bool {
+        self.waits || self.calls_per_s >= FREQUENT_CALLS_PER_S
+    }
+
     /// Describes what the process waits for.
     fn why(&self) -> String {
         let about = match &self.busiest {
@@ -266,12 +270,16 @@ pub(crate) fn heard(scheduler: &Rc<Scheduler>, pid: i32) {
         if !trial.on_report(process, conditions) {
             return;
         }
+        // Fair share crowds the processes of a user with many on purpose.
+        if !trial.evaluation.as_ref().is_some_and(Evaluation::needs_home) && crate::shares::forbids_return(scheduler, process.uid, &there) {
+            return;
+        }
         process.node
     };
     let Some(evaluation) = trial.evaluation.clone() else { return };
     let now = Instant::now();
     let slowdown = Slowdown { kappa: evaluation.judgement.kappa, why: evaluation.why() };
-    let needs_home = evaluation.waits || evaluation.calls_per_s >= FREQUENT_CALLS_PER_S;
+    let needs_home = evaluation.needs_home();
     if needs_home {
         programs.learn(trial.program.clone(), slowdown.clone(), now);
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mosix_policy::share::{Rivals, Tenants};
-use mosix_policy::{Affinity, Candidate, Local, Move, NodeId, Standing, Window};
+use mosix_policy::{Affinity, Candidate, Figures, Local, Move, NodeId, Standing, Window};
 use mosix_sys::procfs;
 use mosix_wire::cluster::Members;
 
@@ -60,6 +60,12 @@ pub(crate) fn decide(scheduler: &Scheduler, local: &Local, window: &Window, trie
     let (now_s, rng) = (scheduler.node.now_s(), &scheduler.node.rng);
     let decide = |rivals: Rivals<'_>| rivals.decide(&scheduler.params, local, window, now_s, &mut *rng.borrow_mut(), tried);
     with_rivals(scheduler, || users_of(scheduler, &local.candidates), decide)?
+}
+
+/// Whether a process that is slow on `there` must stay, because it would take from other users at home.
+pub(crate) fn forbids_return(scheduler: &Scheduler, uid: u32, there: &Figures) -> bool {
+    let forbids = |rivals: Rivals<'_>| rivals.forbids(uid, there, &scheduler.figures());
+    uid >= scheduler.node.config.automatic.min_uid && with_rivals(scheduler, BTreeMap::new, forbids).unwrap_or(false)
 }
 
 fn forbidden(members: &Members, home: &str, uid: u32) -> Vec<NodeId> {

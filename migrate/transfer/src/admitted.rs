@@ -61,7 +61,8 @@ impl Admitted {
     pub fn check(&self, thread: &Credentials) -> Result<()> {
         let has_group = |gid: u32| self.gids.contains(&gid) || !self.ranges.is_empty() && self.ranges.iter().all(|ids| ids.contains(gid));
         let user = thread.uids.iter().find(|uid| !self.uids.contains(uid)).map(|uid| format!("user ID {uid}"));
-        let group = thread.gids.iter().find(|gid| !has_group(**gid)).map(|gid| format!("group {gid}, which its user lacks on this node"));
+        let lacks = |gid| format!("group {gid}, which its user lacks on the destination: add the user to that group there");
+        let group = thread.gids.iter().find(|gid| !has_group(**gid)).map(lacks);
         let more = thread.capabilities & !self.capabilities;
         let excess = user.or(group).or((more != 0).then(|| format!("capabilities ({more:#x})"))).filter(|_| !self.is_root());
         ensure!(excess.is_none(), refusal(&format!("the process has {}", excess.unwrap_or_default())));

@@ -129,7 +129,7 @@ impl Which {
             Subject::Job(name) => Some(name),
             Subject::Pid(pid) => remote::list(client, None)?.into_iter().find(|row| row.pid == Some(pid)).and_then(|row| row.job),
         };
-        let why = || format!("process {} is no parked or handed-over job: `mosixctl jobs` lists their names", self.job);
+        let why = || format!("process {} is no detached, parked or handed-over job: `mosixctl jobs` lists their names", self.job);
         Ok(Remote::new(client, name.with_context(why)?))
     }
 }
@@ -308,7 +308,7 @@ fn list_all_users(client: &Client, output: Output) -> Result<ExitCode> {
 fn table(rows: &[JobRow], user: impl Fn(&JobRow) -> String) -> String {
     const COMMAND_CHARS: usize = 48;
     if rows.is_empty() {
-        return "no job is parked or handed over, and no process has moved\n".into();
+        return "no job is detached, parked or handed over, and no process has moved\n".into();
     }
     let mut table = show::table(&["JOB", "USER", "STATE", "HOME", "NODE", ">PID", "COMMAND"]);
     for row in rows {

@@ -79,14 +79,18 @@ impl<'a> Rivals<'a> {
         let is_open = |there: &Figures| there.has_free_cpu() || rate(&there.with_one_more(0)) < slowest;
         for candidate in local.candidates.iter_mut().filter(|candidate| candidate.affinity == Default::default()) {
             let Some(&uid) = self.users.get(&candidate.key) else { continue };
-            let is_closed =
-                |there: &Figures| !is_open(there) && (self.slows_owner(uid, there, 1) || self.effect(uid, 1, &here, there).is_transfer());
+            let is_closed = |there: &Figures| !is_open(there) && self.forbids(uid, &here, there);
             let find = || window.known(params, now_s).filter(is_closed).map(|there| there.node).collect();
             // Home stays open to a process that is slow elsewhere.
             let is_slow_away = |node: NodeId| node == candidate.home && candidate.kappa > MAX_KAPPA;
             let nodes: Vec<NodeId> = closed.entry(uid).or_insert_with(find).iter().copied().filter(|node| !is_slow_away(*node)).collect();
             candidate.unfit.extend(nodes);
         }
+    }
+
+    /// Whether a process of this user must not move for speed, because that would be a transfer or slow an owner, or the table cannot tell.
+    pub fn forbids(&self, uid: u32, from: &Figures, to: &Figures) -> bool {
+        !to.has_free_cpu() && (!self.is_counted(to) || self.slows_owner(uid, to, 1) || self.effect(uid, 1, from, to).is_transfer())
     }
 
     /// Picks a process to move for the sake of fairness. `local` must not have been [restricted](Self::restrict).
@@ -107,8 +111,7 @@ impl<'a> Rivals<'a> {
         {
             return None;
         }
-        let is_counted = |node: &Figures| self.census.of(node.node).is_none_or(|row| row.describes(node));
-        if !is_counted(here) {
+        if !self.is_counted(here) {
             return None;
         }
         // The same for a whole period, so that it does not matter how often a node decides.
@@ -121,7 +124,7 @@ impl<'a> Rivals<'a> {
         let (mut best, mut effects) = (None::<(f64, Move)>, BTreeMap::new());
         for (uid, candidate) in movers {
             let owners_since_s = self.slows_owner(uid, here, 0).then(|| self.owners_since_s(here.node));
-            for peer in view.peers.iter().filter(|peer| peer.takes(candidate) && is_counted(&peer.figures())) {
+            for peer in view.peers.iter().filter(|peer| peer.takes(candidate) && self.is_counted(&peer.figures())) {
                 let (there, cpus) = (peer.figures(), candidate.cpus);
                 let is_unfit = self.slows_owner(uid, &there, cpus) || there.node != candidate.home && candidate.kappa > MAX_KAPPA;
                 let effect = *effects.entry((uid, cpus, there.node)).or_insert_with(|| self.effect(uid, cpus, here, &there));
@@ -141,6 +144,10 @@ impl<'a> Rivals<'a> {
 
     fn applies(&self, params: &Params, local: &Local) -> bool {
         self.census.has_rivals() && local.stance == Stance::Open && local.figures.memory_within(params.usher_limit)
+    }
+
+    fn is_counted(&self, node: &Figures) -> bool {
+        self.census.of(node.node).is_none_or(|row| row.describes(node))
     }
 
     /// The candidates that may leave, and leave no CPU idle.
@@ -195,5 +202,27 @@ impl<'a> Rivals<'a> {
         let listed: f64 = row.users.iter().map(|(_, count)| f64::from(*count)).sum();
         let scale = f64::from(node.committed.saturating_sub(row.others)) / listed.max(1.0);
         row.users.iter().for_each(|(user, count)| add(*user, f64::from(*count) * scale * (after - rate(node))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u32, committed: u16) -> Figures {
+        Figures { node: NodeId(id), speed: 1.0, cpus: 1, committed, memory_total_bytes: 1 << 33, memory_used_bytes: 0 }
+    }
+
+    #[test]
+    fn a_crowded_process_may_take_only_a_free_cpu_or_one_of_its_own_user() {
+        let (mut census, none) = (Census::default(), (BTreeMap::new(), BTreeMap::new()));
+        for (id, uid, count, owners) in [(1, 7, 1, vec![7, 8]), (2, 8, 6, vec![]), (3, 8, 2, vec![])] {
+            let row = Tenants::new(&node(id, count), &[(uid, count)].into(), &owners.into_iter().collect());
+            census.set_own(&Params::default(), 1, row, 0.0);
+        }
+        let forbids = |to| Rivals::new(&census, &none.0, &none.1).forbids(8, &node(2, 6), &to);
+        assert!(forbids(node(1, 1)), "another user would lose half a CPU");
+        assert!(!forbids(node(1, 0)) && !forbids(node(3, 2)));
+        assert!(forbids(node(3, 3)), "the table does not know whose the third process is");
     }
 }

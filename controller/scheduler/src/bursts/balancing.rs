@@ -20,10 +20,11 @@ pub(crate) fn is_young_job(scheduler: &Scheduler, process: &ProcessSample) -> bo
         && (burst.is_some_and(|burst| burst.placed > 0) || is_placed())
 }
 
-/// Removes the young jobs of bursts from the candidates.
-pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) {
+/// Removes the young jobs of bursts from the candidates. Returns those that fair share may still move: they run, and have done more work than a
+/// move costs.
+pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) -> Vec<Candidate> {
     if local.stance != Stance::Open || !local.figures.memory_within(scheduler.params.usher_limit) {
-        return;
+        return Vec::new();
     }
     let (jobs, guests, window) = (scheduler.jobs.borrow(), scheduler.migrator.guests(), scheduler.peers.window.borrow());
     let has_idle_cpu =
@@ -38,7 +39,8 @@ pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) {
         None => burst_of(candidate.key).is_some_and(|burst| is_placing && burst.placed > 0 || burst.siblings.end_before(short_s)),
     };
     let is_plain = |candidate: &Candidate| candidate.partners.is_empty() && candidate.affinity == Default::default();
-    local.candidates.retain(|candidate| {
-        candidate.cpu_age_s >= LONG_WORK_S * scheduler.params.period_s || !is_plain(candidate) || !is_of_burst(candidate)
-    });
+    let is_young = |candidate: &Candidate| candidate.cpu_age_s < LONG_WORK_S * scheduler.params.period_s;
+    let runs = |candidate: &Candidate| !i32::try_from(candidate.key).is_ok_and(|pid| jobs.holds(pid) || jobs.exited.contains(&pid));
+    let young = local.candidates.extract_if(.., |candidate| is_young(candidate) && is_plain(candidate) && is_of_burst(candidate));
+    young.filter(|job| runs(job) && job.cpu_age_s >= scheduler.params.cost_factor * job.cost_s).collect()
 }
