@@ -317,14 +317,19 @@ impl Cluster {
     /// # Errors
     /// No such node, no answer, or an answer that is an error, in the daemon's words.
     pub fn ask(&self, node: usize, request: &Request) -> Result<Reply> {
-        self.ask_patiently(node, request, Duration::ZERO)
+        self.ask_while(node, request, |_| false)
     }
 
-    /// As [`Self::ask`], but repeats the request after transient failures for so long.
+    /// As [`Self::ask`], but repeats the request after transient failures for so long, and at least five times: a write lock prevents
+    /// several moves in a row, however slow they are.
     pub(crate) fn ask_patiently(&self, node: usize, request: &Request, patience: Duration) -> Result<Reply> {
+        let (started, mut repeats) = (Instant::now(), 0..5);
+        self.ask_while(node, request, |_| repeats.next().is_some() || started.elapsed() < patience)
+    }
+
+    fn ask_while(&self, node: usize, request: &Request, again: impl FnMut(&str) -> bool) -> Result<Reply> {
         let daemon = self.daemons.get(node).ok_or_else(|| bad(format!("there is no node {node}")))?;
-        let started = Instant::now();
-        ask_again(&daemon.socket, request, |_| started.elapsed() < patience).map_err(|why| bad(format!("{}: {why}", daemon.name)))
+        ask_again(&daemon.socket, request, again).map_err(|why| bad(format!("{}: {why}", daemon.name)))
     }
 
     /// Control socket of a node.

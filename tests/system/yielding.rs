@@ -23,7 +23,8 @@ yields() {
 
 #[test]
 fn lab_a_process_that_had_to_yield_leaves_again_when_that_node_is_idle() {
-    let Some(bed) = Bed::boot("yields", 2, false) else { return };
+    // The owner's process is root's, and takes no part in fair share, which would keep guests from its node.
+    let Some(bed) = Bed::boot_with("yields", 2, false, &["automatic.min_uid=1000"]) else { return };
     let owner = Exec::new(["nice", "-n", "-12", "perl", "-e", "1 while 1"]).signal_on_disconnect(Signal::SIGKILL);
     let owner = bed.node(1).spawn(owner).unwrap();
     let scenario = Scenario::start(&bed, "yields", SCRIPT, &["yields"]);
