@@ -70,7 +70,7 @@ fn lab_usage_agrees_with_the_cgroups_across_a_restart() {
         eventually("it is the user's program", || ctl(&bed, 0, &["migrate", &pid.to_string(), "node2"]));
     }
     eventually("both have worked", || Some(lent(&bed)).filter(|all| all.len() == 2 && all[0] > 0.5).ok_or("not yet".into()));
-    let config = mosix_config::Config::load(&bed.config(1).unwrap()).unwrap();
+    let config = mosix_config::Config::load(bed.config(1).unwrap()).unwrap();
     let guests_end = |bed: &Bed, left: usize| {
         eventually("the cgroup is removed", || Some(bed.freezers(1)).filter(|all| all.len() == left).ok_or("not yet".into()));
     };
