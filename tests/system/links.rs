@@ -37,3 +37,8 @@ fn lab_events_state_the_predicted_and_the_real_gain() {
 fn lab_bring_includes_a_process_that_is_just_leaving() {
     run("leaving", "20mbit,2ms", &[]);
 }
+
+#[test]
+fn lab_the_shim_has_a_high_priority_only_during_a_move() {
+    run("priority", "20mbit,2ms", &[]);
+}

@@ -17,6 +17,20 @@ slow() {
     intact $!
 }
 
+priority() {
+    raised() { ps -e -L -o ni=,comm= | grep -- "^ *-15 ${1-}"; }
+    large job 8 'time.sleep(1)'
+    local job=$!
+    mosixctl migrate $job node2 &
+    await raised mosix-shim
+    wait $!
+    await exits 1 raised
+    mosixctl migrate $job home
+    await exits 1 raised
+    [ "$(ps -o ni= -p $job)" -eq "$(nice)" ]
+    intact $job
+}
+
 leaving() {
     large job 8 'time.sleep(1)'
     local job=$!

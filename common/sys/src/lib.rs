@@ -7,6 +7,7 @@
 //! * [`park`]: a thread waits for its move before it makes a call.
 //! * [`held`]: a call that a supervisor holds is corrected, or its program started again.
 //! * [`pause`]: a process stands still for a while.
+//! * [`priority`]: this process runs first while it moves another.
 //! * [`hold`]: a new process sleeps until it is placed.
 //! * [`container`]: processes with other mounts or users.
 //! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
@@ -39,6 +40,7 @@ pub mod park;
 pub mod partial;
 pub mod path_text;
 pub mod pause;
+pub mod priority;
 pub mod procfs;
 mod signal_frame;
 pub mod sock_diag;

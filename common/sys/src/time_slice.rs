@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// Just above the kernel's minimum, so that it differs from what a program would choose.
 const SHORT_NS: u64 = 101_000;
-const RESET_ON_FORK: u64 = libc::SCHED_FLAG_RESET_ON_FORK as u64;
+pub(crate) const RESET_ON_FORK: u64 = libc::SCHED_FLAG_RESET_ON_FORK as u64;
 const CALLER: i32 = 0;
 
 /// `None` if the kernel has no custom slices.
@@ -32,12 +32,17 @@ pub fn restore(thread: i32) {
 fn replace(thread: i32, old_ns: u64, new_ns: u64, flags: u64) {
     let is_meant = |found: &libc::sched_attr| found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime == old_ns;
     let Some(found) = get(thread).filter(is_meant) else { return };
-    let new = libc::sched_attr { sched_runtime: new_ns, sched_flags: found.sched_flags & RESET_ON_FORK | flags, ..found };
-    // SAFETY: the kernel only reads `new`, in which it has stored its size, and which lives through the call.
+    set(thread, libc::sched_attr { sched_runtime: new_ns, sched_flags: found.sched_flags & RESET_ON_FORK | flags, ..found });
+}
+
+/// `new` is derived from a result of [`get`].
+pub(crate) fn set(thread: i32, new: libc::sched_attr) {
+    let new = libc::sched_attr { size: size_of_val(&new) as u32, ..new };
+    // SAFETY: the kernel only reads `new`, which has its own size in its first field, and which lives through the call.
     unsafe { libc::syscall(libc::SYS_sched_setattr, thread, &raw const new, 0) };
 }
 
-fn get(thread: i32) -> Option<libc::sched_attr> {
+pub(crate) fn get(thread: i32) -> Option<libc::sched_attr> {
     // SAFETY: all fields are integers, for which zero is valid.
     let mut found: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of_val(&found);

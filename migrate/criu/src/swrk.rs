@@ -211,6 +211,9 @@ impl Worker {
     ) -> Result<rpc::CriuResp, CriuError> {
         let deadline = Instant::now() + limit;
         self.is_dumping = kind == rpc::CriuReqType::Dump;
+        if self.is_dumping {
+            mosix_sys::priority::extend_to(self.pid());
+        }
         self.ask(kind, opts)?;
         self.finish(deadline, limit, on_stage)
     }

@@ -242,6 +242,7 @@ pub async fn move_process(
     Wanted { pid, target, request, spent }: Wanted,
     progress: Option<mpsc::UnboundedSender<String>>,
 ) -> Result<Moved, MoveError> {
+    let _boost = mosix_sys::priority::Boost::begin();
     let events = match handle_of(home, pid) {
         Some(events) if is_remote_non_root(home, pid) => {
             return split_and_move(home, events, SplitRequest { pid, target, request, progress }).await;

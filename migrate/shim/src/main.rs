@@ -130,7 +130,10 @@ fn start(args: &Arguments) -> Result<()> {
     mosix_sys::time_slice::shorten_own();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .on_thread_start(mosix_sys::time_slice::shorten_own)
+        .on_thread_start(|| {
+            mosix_sys::time_slice::shorten_own();
+            mosix_sys::priority::join();
+        })
         .max_blocking_threads(MAX_THREADS)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         // With a `LocalSet` each event would cost two more system calls.

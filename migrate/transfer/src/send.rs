@@ -392,6 +392,7 @@ impl<'scope> Stages<'scope, '_> {
                 State::Scanning(
                     Builder::new()
                         .spawn_scoped(scope, move || {
+                            mosix_sys::priority::join();
                             store_stopped(&pids, &attributes, &dir)?;
                             copying.source.follow_still(&pids)?;
                             copying.source.freeze_round(&mut copying.outlet)?;
