@@ -13,6 +13,8 @@ const LARGE_BYTES: u64 = 16 << 20;
 const LONG: Duration = Duration::from_secs(2);
 /// A process that is here for longer does not wait for the measurement of its writes.
 const WRITES_WAIT_S: f64 = 30.0;
+/// A copy has the link for the time that this multiple of its memory needs there. One that takes longer is limited by a CPU, or by rewritten pages.
+const TURN_FACTOR: f64 = 1.5;
 /// A target is better by more than the rounding of its record.
 const BETTER: f64 = 1.001;
 
@@ -22,7 +24,8 @@ pub(crate) type Copies = BTreeMap<u64, Underway>;
 #[derive(Debug)]
 pub(crate) struct Underway {
     began: Instant,
-    is_long: bool,
+    /// For so long after its start, other long copies wait.
+    turn: Duration,
     cpus: u16,
     /// Work done so far, which is also the expected rest.
     work_s: f64,
@@ -45,7 +48,7 @@ pub(crate) fn judge(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
         return Verdict::Go;
     }
     // Two copies that share the link both end late.
-    if scheduler.copies.borrow().values().any(|copy| copy.is_long) && is_long(scheduler, candidate, action.target) {
+    if scheduler.copies.borrow().values().any(|copy| copy.began.elapsed() < copy.turn) && is_long(scheduler, candidate, action.target) {
         return Verdict::Stay("it waits for the copy of another process, which fills the link".to_owned());
     }
     let bandwidths = scheduler.peers.bandwidths.borrow();
@@ -69,7 +72,13 @@ pub(crate) fn judge(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
 }
 
 fn is_long(scheduler: &Scheduler, candidate: &Candidate, target: NodeId) -> bool {
-    scheduler.peers.bandwidths.borrow().to(target).is_some_and(|rate| candidate.memory_bytes as f64 > rate * LONG.as_secs_f64())
+    time_on_link(scheduler, candidate, target) > LONG
+}
+
+/// Zero if the link has not been measured.
+fn time_on_link(scheduler: &Scheduler, candidate: &Candidate, target: NodeId) -> Duration {
+    let rate = scheduler.peers.bandwidths.borrow().to(target);
+    rate.and_then(|rate| Duration::try_from_secs_f64(candidate.memory_bytes as f64 / rate).ok()).unwrap_or_default()
 }
 
 fn pid_of(scheduler: &Scheduler, key: u64) -> Option<i32> {
@@ -83,8 +92,9 @@ pub(crate) fn begin(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
     let is_for_cpu =
         there * BETTER < time_per_work(&scheduler.figures(), 0.0) && candidate.drag(scheduler.node.id()) <= candidate.drag(action.target);
     if action.rule == Rule::Balance && is_for_cpu {
-        let is_long = is_long(scheduler, candidate, action.target);
-        let copy = Underway { began: now, is_long, cpus: candidate.cpus, work_s: candidate.cpu_age_s, there, paid: now };
+        let on_link = time_on_link(scheduler, candidate, action.target);
+        let turn = if on_link > LONG { on_link.mul_f64(TURN_FACTOR) } else { Duration::ZERO };
+        let copy = Underway { began: now, turn, cpus: candidate.cpus, work_s: candidate.cpu_age_s, there, paid: now };
         scheduler.copies.borrow_mut().insert(action.key, copy);
     }
 }
@@ -121,7 +131,7 @@ mod tests {
     #[test]
     fn a_copy_is_given_up_when_the_crowd_stays_away() {
         let began = Instant::now();
-        let mut copy = Underway { began, is_long: true, cpus: 1, work_s: 2.0, there: 1.0, paid: began };
+        let mut copy = Underway { began, turn: LONG, cpus: 1, work_s: 2.0, there: 1.0, paid: began };
         let gains = [(3.0, 3), (1.0, 4), (2.0, 6), (1.0, 7), (1.0, 8)].map(|(here, s)| copy.gain_s(here, began + Duration::from_secs(s)));
         assert_eq!(gains, [Some(6.0), Some(0.0), Some(5.0), Some(0.0), None]);
     }
