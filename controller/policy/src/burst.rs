@@ -29,6 +29,9 @@ const MIN_PROVEN_GAIN: f64 = 1.0;
 const CLOSE_CALL: f64 = 3.0;
 /// Fewer surplus jobs gain too little if they turn out to be short.
 const MIN_SURPLUS: usize = 3;
+/// So many are enough if their siblings have done so much work: they are worth a placement, but end before balancing has moved them.
+const MIN_MEDIUM_SURPLUS: usize = 2;
+const MEDIUM_WORK_S: std::ops::Range<f64> = 2.0 * PLACEMENT_WORK_S..3.0;
 /// The mean follows about this many of the last jobs.
 const MEMORY: u32 = 16;
 /// The same for the calls of placed jobs, where a mistake must show sooner.
@@ -126,6 +129,12 @@ impl Siblings {
     /// Whether enough jobs have ended at home for their mean to count.
     pub fn are_known(&self) -> bool {
         self.ended as usize >= MIN_SURPLUS
+    }
+
+    /// Like [`is_burst`], for more jobs of this program.
+    pub fn make_burst(&self, jobs: usize, cpus: u16) -> bool {
+        let is_medium = self.are_known() && MEDIUM_WORK_S.contains(&self.mean.work_s);
+        is_burst(jobs, cpus) || is_medium && jobs >= usize::from(cpus) + MIN_MEDIUM_SURPLUS.max(usize::from(cpus) / 2)
     }
 
     /// A job that ran at home has moved. Its usage is a lower bound, so it counts only if it raises the mean.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use mosix_policy::burst::{Forecast, PLACEMENT_WORK_S, Siblings, Usage, Way, is_burst};
+use mosix_policy::burst::{Forecast, PLACEMENT_WORK_S, Siblings, Usage, Way};
 use mosix_policy::{Figures, NodeId};
 use mosix_probe::Comm;
 
@@ -258,7 +258,7 @@ impl Jobs {
             if self.bursts.len() < MAX_BURSTS || self.bursts.contains_key(kind) {
                 let burst = self.bursts.entry(kind.clone()).or_default();
                 let goes_on = burst.is_large || burst.placed > 0 && burst.was_large(now);
-                (burst.last_seen, burst.is_large) = (Some(now), goes_on && count > cpus.into() || is_burst(count, cpus));
+                (burst.last_seen, burst.is_large) = (Some(now), goes_on && count > cpus.into() || burst.siblings.make_burst(count, cpus));
                 // Single jobs before a burst, such as the tests of `configure`, do not show that its jobs are short.
                 if burst.is_large && burst.last_large.is_none() && burst.siblings.forecast([]) == Forecast::Stays {
                     burst.siblings = Siblings::default();
@@ -392,6 +392,18 @@ mod tests {
             jobs.set(0, Some(state), now);
             assert_eq!(jobs.forecast_for(Way::Moved, &kind, now), Forecast::Gains(usage), "{state:?}");
         }
+    }
+
+    #[test]
+    fn two_surplus_jobs_are_a_burst_if_their_siblings_took_about_a_second() {
+        let is_large = |count, work_s| {
+            let now = Instant::now();
+            let (mut jobs, kind) = started(count, now);
+            (0..3).for_each(|_| jobs.bursts.get_mut(&kind).unwrap().siblings.ended_at_home(Usage { work_s, ..Usage::default() }));
+            jobs.update(1, now);
+            jobs.bursts[&kind].is_large
+        };
+        assert_eq!([is_large(3, 1.0), is_large(2, 1.0), is_large(3, 0.1), is_large(3, 20.0)], [true, false, false, false]);
     }
 
     #[test]
