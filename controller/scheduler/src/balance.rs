@@ -87,7 +87,7 @@ fn decide_once(scheduler: &Rc<Scheduler>) -> Option<NodeId> {
     let jobs = bursts::leave_out_jobs(scheduler, &mut local);
     let lives = |key: u64| scheduler.migrator.guests().contains_key(&key) || Path::new("/proc").join(key.to_string()).exists();
     scheduler.backoff.unfit.borrow_mut().retain(lives);
-    let (window, after) = (window_without_failing_nodes(scheduler), RefCell::new(Window::new(scheduler.node.id())));
+    let (window, after) = (corrected_window(scheduler), RefCell::new(Window::new(scheduler.node.id())));
     let mut window = window.as_ref().map_or_else(|| scheduler.peers.window.borrow(), |window| window.borrow());
     if observes {
         after.replace(Window::restore(scheduler.node.id(), window.entries().cloned().collect()));
@@ -141,7 +141,7 @@ pub(crate) fn preview(scheduler: &Scheduler, key: u64) -> Option<(Candidate, Out
     let mut local = local_state(scheduler, &scheduler.trees());
     local.candidates.retain(|candidate| candidate.key == key);
     yielding::avoid(scheduler, &mut local);
-    let window = window_without_failing_nodes(scheduler);
+    let window = corrected_window(scheduler);
     let window = window.as_ref().unwrap_or(&scheduler.peers.window).borrow();
     shares::restrict(scheduler, &mut local, &window);
     let outcome =
@@ -161,14 +161,21 @@ fn observe(scheduler: &Scheduler, action: &Move) {
     scheduler.remember("observed", Some(action.key), format!("it would go to {target}, but balancing only observes at this node"));
 }
 
-/// The gossip window without nodes that are in back-off; `None` if there are none. These nodes have not refused a request, so they are removed instead of being
-/// listed as tried.
-fn window_without_failing_nodes(scheduler: &Scheduler) -> Option<RefCell<Window>> {
+/// The gossip window with what only this node knows; `None` if that changes nothing.
+///
+/// Nodes in back-off have not refused a request, so they are removed instead of being listed as tried. A process that loads its libraries from
+/// here wants no CPU at its holder yet, but soon will.
+fn corrected_window(scheduler: &Scheduler) -> Option<RefCell<Window>> {
     let avoided = scheduler.backoff.node_failures.borrow_mut().avoided(Instant::now());
-    if avoided.is_empty() {
+    let loading = scheduler.results.borrow().loading_cpus(Instant::now());
+    if avoided.is_empty() && loading.is_empty() {
         return None;
     }
-    let others = scheduler.peers.window.borrow().entries().filter(|heard| !avoided.contains(&heard.record.node)).cloned().collect();
+    let mut others: Vec<_> =
+        scheduler.peers.window.borrow().entries().filter(|heard| !avoided.contains(&heard.record.node)).cloned().collect();
+    for record in others.iter_mut().map(|heard| &mut heard.record) {
+        record.committed = record.committed.max(loading.get(&record.node).copied().unwrap_or_default());
+    }
     Some(RefCell::new(Window::restore(scheduler.node.id(), others)))
 }
 
@@ -431,7 +438,9 @@ async fn may_leave(scheduler: &Scheduler, pid: i32) -> Result<Plan, String> {
             reasons.extend(hazards);
             reasons.extend(habits::imminent_recall(&plan));
             if let Some(files) = ServedFiles::of(&plan).filter(|_| reasons.is_empty()) {
-                let trip_s = scheduler.trip_s(scheduler.node.id());
+                // The usual round trip includes the wait for the CPUs of this node, which the move relieves.
+                let shortest_s = scheduler.peers.trips.borrow().shortest.unwrap_or_default().as_secs_f64();
+                let trip_s = shortest_s.max(scheduler.node.config.measuring.home_call_us / 1e6).min(scheduler.trip_s(scheduler.node.id()));
                 reasons.extend(spawn_blocking(move || files.reason_to_stay(trip_s)).await.ok().flatten());
             }
             // Draining overrides the rules for automatic moves, but never risks a wrong result.

@@ -31,7 +31,7 @@ pub(crate) fn of(scheduler: &Scheduler, family: &Family<'_>, process: &ProcessSa
         IS_PARENT
     } else if awaits_ipc_measurement(scheduler, tree, measure::age_s(process)) {
         "it has just started, and waits a few periods until its communication has been measured"
-    } else if is_open && scheduler.measured.phases.borrow().is_starting(process.pid) {
+    } else if is_open && [process.pid, tree.busiest].iter().any(|pid| scheduler.measured.phases.borrow().is_starting(*pid)) {
         "it is loading its libraries, which would take longer on another node; it can leave after that"
     } else if is_too_large(scheduler, tree) {
         IS_TOO_LARGE

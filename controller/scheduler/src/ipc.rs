@@ -99,6 +99,12 @@ impl IpcRates {
         }
     }
 
+    /// Forgets the calls to home of processes whose pipes and Unix sockets lead to each other, and which never part. The probe cannot tell
+    /// where a message goes. Real calls to home show in the group's progress ([`super::results`]).
+    pub(crate) fn keep_together(&mut self, is_member: impl Fn(u32) -> bool) {
+        self.by_pid.iter_mut().filter(|(pid, _)| is_member(**pid)).for_each(|(_, cost)| cost.kappa = 0.0);
+    }
+
     /// Whether a process has been measured. Always true until the first window completes.
     pub(crate) fn is_known(&self, pid: u32) -> bool {
         !self.has_windows || self.known.contains_key(&pid)
@@ -252,6 +258,13 @@ mod tests {
 
     fn near(found: f64, wanted: f64) -> bool {
         (found - wanted).abs() < 0.12 * wanted
+    }
+
+    #[test]
+    fn messages_within_a_group_are_no_calls_to_home() {
+        let mut ipc = learned(&[watched(vec![calls(1, 0.5, 500), calls(2, 0.5, 500)])]);
+        ipc.keep_together(|pid| pid == 1);
+        assert_eq!((ipc.kappa(1), near(ipc.kappa(2), 1.0)), (0.0, true));
     }
 
     #[test]

@@ -26,4 +26,9 @@ impl Loading {
         let is_searching = process.busiest.is_none() && SEARCH_CALLS.contains(&process.calls) && process.since.elapsed() < SEARCH;
         is_searching || self.0.is_some_and(|(first, _)| now.saturating_duration_since(first) < MAX_DURATION)
     }
+
+    /// Whether the process has just used a library.
+    pub(crate) fn is_under_way(&self, now: Instant) -> bool {
+        self.0.is_some_and(|(_, last)| now.saturating_duration_since(last) < QUIET)
+    }
 }

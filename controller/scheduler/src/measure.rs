@@ -90,6 +90,7 @@ fn apply_sample(scheduler: &Scheduler, mut sample: Sample) -> bool {
     let arriving_bytes = arriving_bytes(&sample, &uncommitted_copies);
     sample.processes.retain(|process| !process.kernel_thread && !is_ours(&process.comm) && !uncommitted_copies.contains(&process.pid));
     update_ipc(scheduler, &sample);
+    update_trainings(scheduler, &sample);
     scheduler.measured.polling.borrow_mut().watch(&sample, taken_at_s, scheduler.params.period_s);
     // Fold from 0.0, because the empty sum of floats is -0.0.
     let ended = sample.ended.iter().filter(|process| !is_ours(&process.comm)).fold(0.0, |load, process| load + process.demand);
@@ -148,6 +149,15 @@ fn charge_scripts(scheduler: &Scheduler, sample: &mut Sample) {
     scheduler.measured.scripts.borrow_mut().charge(&mut sample.processes, times, rules, is_separate, &crate::scripts::Proc);
 }
 
+fn update_trainings(scheduler: &Scheduler, sample: &Sample) {
+    let mut trainings = scheduler.measured.trainings.borrow_mut();
+    trainings.update(&sample.processes, crate::trainings::is_fork_server);
+    if !trainings.is_empty() {
+        let family = Family::new(&sample.processes);
+        scheduler.measured.ipc.borrow_mut().keep_together(|pid| family.get(pid).is_some_and(|it| trainings.has_member(&family, it)));
+    }
+}
+
 fn update_phases(scheduler: &Scheduler, sample: &Sample) {
     // Only guests at home matter here.
     let has_own_guests = scheduler.migrator.guests().values().any(|guest| guest.home == scheduler.node.identity.name());
@@ -183,8 +193,7 @@ fn find_trees(scheduler: &Scheduler, sample: &Sample) -> BTreeMap<Top, Tree> {
     let mut workers = scheduler.measured.workers.borrow_mut();
     let busy = sample.processes.iter().filter(|process| wants_a_cpu(process));
     workers.update(busy.map(|process| (process, ipc.kappa(process.pid))), crate::pools::has_semaphores);
-    let mut trainings = scheduler.measured.trainings.borrow_mut();
-    trainings.update(&sample.processes, crate::trainings::is_fork_server);
+    let trainings = scheduler.measured.trainings.borrow();
     let family = (!trainings.is_empty()).then(|| Family::new(&sample.processes));
     let is_of_training = |pid| family.as_ref().is_some_and(|family| family.get(pid).is_some_and(|it| trainings.is_bound(family, it)));
     let is_bound = |process: &ProcessSample| bound.holds(process, now) || workers.is_bound(process.pid) || is_of_training(process.pid);

@@ -14,6 +14,8 @@ const MAX_START_UP_NS: u64 = 30_000_000_000;
 const LOADED_BYTES_PER_S: f64 = (2 << 20) as f64;
 /// ... or makes so many calls, while its heap grows as fast.
 const LOADING_CALLS_PER_S: f64 = 200.0;
+/// A start-up has ended when it has been quiet for this fraction of its CPU time. On a crowded node, a sample covers too little of that.
+const QUIET_SHARE: f64 = 0.2;
 /// Fewer calls in a CPU second cannot have caused a slowdown.
 const MIN_PEAK_CALLS_PER_S: f64 = 100.0;
 /// The behaviour has changed if the rate of calls has fallen to this fraction of its peak.
@@ -34,6 +36,8 @@ struct Phase {
     anon_bytes: u64,
     calls: u64,
     is_loading: bool,
+    /// The CPU time at which it was last seen loading.
+    loaded_ns: u64,
     /// The start-up has ended. Later libraries delay no move.
     has_started: bool,
     /// By CPU second.
@@ -72,7 +76,9 @@ impl Phase {
         let newest = rate(calls, self.calls);
         let loads = rate(file_bytes, self.file_bytes) >= LOADED_BYTES_PER_S
             || newest >= LOADING_CALLS_PER_S && rate(anon_bytes, self.anon_bytes) >= LOADED_BYTES_PER_S;
-        let is_loading = loads && !self.has_started && !has_moved && cpu_ns < MAX_START_UP_NS && is_interpreter(&process.comm);
+        let loaded_ns = if loads { cpu_ns } else { self.loaded_ns };
+        let is_pause = ((cpu_ns - loaded_ns) as f64) < QUIET_SHARE * loaded_ns as f64;
+        let is_loading = is_pause && !self.has_started && !has_moved && cpu_ns < MAX_START_UP_NS && is_interpreter(&process.comm);
         // The first sample covers the whole life, with the start-up.
         let (calls_per_s, peak_calls_per_s) = if is_loading || self.cpu_ns == 0 {
             (0.0, 0.0)
@@ -82,7 +88,7 @@ impl Phase {
         };
         // One quiet sample may lie between two imports.
         let has_started = self.has_started || !is_loading && !self.is_loading;
-        Self { start_time_ns, cpu_ns, file_bytes, anon_bytes, calls, is_loading, has_started, calls_per_s, peak_calls_per_s }
+        Self { start_time_ns, cpu_ns, file_bytes, anon_bytes, calls, is_loading, loaded_ns, has_started, calls_per_s, peak_calls_per_s }
     }
 }
 
@@ -113,6 +119,8 @@ mod tests {
     fn an_interpreter_is_starting_while_it_loads_libraries() {
         let starting = |comm, seconds: &[_]| follow(comm, seconds).into_iter().map(|(is_starting, _)| is_starting).collect::<Vec<_>>();
         assert_eq!(starting("python3", &[(9, 900), (0, 0), (9, 900), (0, 0), (0, 0), (9, 900)]), [true, false, true, false, false, false]);
+        let long_import = [[(9, 900); 10].as_slice(), &[(0, 0); 2]].concat();
+        assert_eq!(starting("python3", &long_import)[10..], [true, false], "a long start-up has long pauses");
         assert_eq!(starting("solver", &[(9, 900); 2]), [false; 2]);
         assert_eq!(starting("python3", &[(9, 900); 30]).last(), Some(&false), "loading is its job");
     }

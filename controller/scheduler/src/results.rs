@@ -172,6 +172,17 @@ impl Results {
         own.map(|(slowdown, _)| slowdown).or_else(|| self.programs.get(&trial.program, now))
     }
 
+    /// By holder: the CPUs that balanced processes wanted at home, as far as they are now loading libraries from there.
+    pub(crate) fn loading_cpus(&self, now: Instant) -> BTreeMap<NodeId, u16> {
+        let mut by_node = BTreeMap::<NodeId, u16>::new();
+        for trial in self.trials.values().filter(|trial| !trial.is_placed && trial.loading.is_under_way(now)) {
+            let Some((node, _)) = trial.place else { continue };
+            let cpus = by_node.entry(node).or_default();
+            *cpus = cpus.saturating_add(trial.before.cpus());
+        }
+        by_node
+    }
+
     /// Describes the progress of a process that is away, for `explain`.
     pub(crate) fn in_words(&self, pid: i32, there: &str) -> Option<String> {
         self.trials.get(&pid)?.evaluation.as_ref().map(|evaluation| evaluation.in_words(there))

@@ -38,6 +38,11 @@ impl Trainings {
         !self.0.is_empty() && family.line(process).skip(1).any(|member| self.0.contains_key(&member.pid))
     }
 
+    /// Whether this process is a training or one of its descendants.
+    pub(crate) fn has_member<'a>(&self, family: &Family<'a>, process: &'a ProcessSample) -> bool {
+        self.0.contains_key(&process.pid) || self.is_bound(family, process)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
