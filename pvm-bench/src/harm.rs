@@ -9,6 +9,8 @@ pub(crate) mod gains;
 mod kinds;
 pub mod pools;
 mod scripts;
+mod sizes;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -67,8 +69,14 @@ pub struct HarmArgs {
     #[arg(long)]
     quick: bool,
     /// Size of the jobs in percent
-    #[arg(long, default_value_t = FULL, conflicts_with = "quick", value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    #[arg(long, default_value_t = FULL, conflicts_with = "quick", value_parser = clap::value_parser!(u32).range(10..=sizes::MAX_SIZE.into()))]
     percent: u32,
+    /// Size each everyday job by two trial runs, so that it needs about so many CPU seconds for each worker
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["quick", "percent"], value_parser = clap::value_parser!(u32).range(1..=3600))]
+    worker_seconds: Option<u32>,
+    /// Everyday jobs lock this file while they may use more than one node, so that a second benchmark can run beside this one
+    #[arg(long, value_name = "FILE")]
+    take_turns: Option<PathBuf>,
     /// Daemons and CRIU use the CPU time of their workstation, as on a real machine
     #[arg(long)]
     inside_quota: bool,
@@ -206,15 +214,16 @@ pub fn command(args: &HarmArgs) -> Result<()> {
         print!("{JOBS} jobs at a time on one of {} workstations{files}:\n{}", args.nodes, report.text());
     }
     let scripts: Vec<_> = SCRIPTS.iter().filter(|script| is_wanted(EVERYDAY, script.name)).collect();
-    let (mut wrong, mut reasons) = (Vec::new(), BTreeMap::new());
+    let (mut wrong, mut reasons, mut sizes) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     if !scripts.is_empty() {
         let defaults =
             ["timing.period_ms", "automatic.min_age_ms"].map(|key| format!("{key}={}", ClusterSpec::default().period_ms).parse());
         lab.set_quota(false)?;
         cluster.configure(&lab, &defaults.into_iter().flatten().collect::<Vec<_>>(), &stop)?;
-        let runner = Everyday::new(&bench, top.path(), args.environments.as_deref())?;
+        let mut runner = Everyday::new(&bench, top.path(), args.environments.as_deref())?;
+        (runner.worker_seconds, runner.turns) = (args.worker_seconds, args.take_turns.as_deref());
         let everyday = runner.run(&scripts, args.repeat, &mut wrong)?;
-        reasons = runner.reasons.take();
+        (reasons, sizes) = (runner.reasons.take(), runner.sizes.take());
         print!("Everyday jobs on one of {} workstations{files}:\n{}", args.nodes, everyday.text_with("", "cargo xtask setup --jobs"));
         wrong.iter().for_each(|(kind, why)| println!("WRONG: {kind}: {why}"));
         report.rows.extend(everyday.rows);
@@ -223,9 +232,10 @@ pub fn command(args: &HarmArgs) -> Result<()> {
     if let Some(path) = &args.json {
         let link = Link::chosen().ok().flatten().map(|link| format!(", links of {link}")).unwrap_or_default();
         let quota = if args.inside_quota { ", daemons inside the quota" } else { "" };
-        let setting = format!("{} nodes with {} of a core each (size {amount} %{link}{quota})", args.nodes, args.speed);
+        let size = args.worker_seconds.map_or(format!("size {amount} %"), |seconds| format!("{seconds} CPU seconds for each worker"));
+        let setting = format!("{} nodes with {} of a core each ({size}{link}{quota})", args.nodes, args.speed);
         let conditions = Some(Conditions::here(&setting).now());
-        let all = serde_json::json!(gains::Stored { conditions, report, wrong: wrong.clone(), reasons });
+        let all = serde_json::json!(gains::Stored { conditions, report, wrong: wrong.clone(), reasons, sizes });
         fs::write(path, format!("{all:#}")).map_err(failed(format!("writing {}", path.display())))?;
     }
     if !wrong.is_empty() {

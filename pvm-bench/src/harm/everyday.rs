@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use super::scripts::Script;
-use super::{Bench, PATIENCE, Report, Row, SETTLE, TICK, bad, prepare};
+use super::{Bench, PATIENCE, Report, Row, SETTLE, TICK, bad, prepare, sizes, turns};
 use crate::cluster::tool_folders;
 use crate::{Result, USER, failed};
 
@@ -24,6 +24,8 @@ const KILL_REST: &str =
 
 /// Between two questions about a job that has not moved.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(4);
+/// A job gets its time limit once for each so many percent of its size.
+const PATIENT_SIZE: u32 = 400;
 /// The directories that `cargo xtask setup --jobs` installs.
 const ENVIRONMENTS: [&str; 6] = ["venv", "conda", "musl", "torch", "julia", "apptainer"];
 
@@ -31,6 +33,15 @@ const ENVIRONMENTS: [&str; 6] = ["venv", "conda", "musl", "torch", "julia", "app
 pub(super) fn temporary(parent: &str) -> Result<TempDir> {
     let dir = tempfile::Builder::new().prefix("mosix-harm-").permissions(Permissions::from_mode(0o755)).tempdir_in(parent);
     dir.map_err(failed(format!("making a folder in {parent}")))
+}
+
+/// How a job is run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// With balancing off and without quota, for its CPU time.
+    Trial,
+    Off,
+    On,
 }
 
 /// Seconds and the last line of output, or why the job failed.
@@ -45,6 +56,11 @@ pub(super) struct Everyday<'a> {
     venv: Option<PathBuf>,
     /// What `explain` has last said of each job before its first move.
     pub(super) reasons: RefCell<BTreeMap<String, String>>,
+    /// If set, each job gets a size of its own, which is kept in `sizes`.
+    pub(super) worker_seconds: Option<u32>,
+    pub(super) sizes: RefCell<BTreeMap<String, u32>>,
+    /// The file for [`turns`].
+    pub(super) turns: Option<&'a Path>,
 }
 
 impl<'a> Everyday<'a> {
@@ -65,7 +81,18 @@ impl<'a> Everyday<'a> {
             }
         }
         let data = if bench.home()?.has_own(DATA_DISK.as_ref())? { DATA_DISK.into() } else { home.clone() };
-        Ok(Self { bench, top, home, data, opt, venv: find("venv"), reasons: RefCell::default() })
+        Ok(Self {
+            bench,
+            top,
+            home,
+            data,
+            opt,
+            venv: find("venv"),
+            reasons: RefCell::default(),
+            worker_seconds: None,
+            sizes: RefCell::default(),
+            turns: None,
+        })
     }
 
     /// Installs the environment `venv` on the other nodes, too.
@@ -124,6 +151,14 @@ impl<'a> Everyday<'a> {
     }
 
     fn compare(&self, script: &Script<'_>, repeat: u32) -> Result<std::result::Result<Row, String>> {
+        if let Some(seconds) = self.worker_seconds {
+            let [small, large] = sizes::TRIALS;
+            let used_s = match (self.run_once(script, small, Mode::Trial)?, self.run_once(script, large, Mode::Trial)?) {
+                (Ok((small_s, _)), Ok((large_s, _))) => [small_s, large_s],
+                (Err(why), _) | (_, Err(why)) => return Ok(Err(format!("fails in a trial run: {why}"))),
+            };
+            self.sizes.borrow_mut().insert(script.name.into(), sizes::size_for(f64::from(seconds * script.workers()), used_s));
+        }
         let before = self.bench.cluster.migrations()?;
         let mut row = Row { kind: script.name.into(), off_s: Vec::new(), on_s: Vec::new(), moves: 0 };
         while row.needs_run(repeat) {
@@ -138,24 +173,33 @@ impl<'a> Everyday<'a> {
         Ok(Ok(Row { moves: self.bench.cluster.migrations()? - before, ..row }))
     }
 
-    /// Runs the script in a new directory. That has the same name each time: outputs may contain it.
+    /// Runs the script at its size.
     pub(super) fn time(&self, script: &Script<'_>, balance: bool) -> Result<Run> {
+        let size = self.sizes.borrow().get(script.name).copied().unwrap_or(self.bench.amount);
+        self.run_once(script, size, if balance { Mode::On } else { Mode::Off })
+    }
+
+    /// Runs the script in a new directory. That has the same name each time: outputs may contain it.
+    fn run_once(&self, script: &Script<'_>, size: u32, mode: Mode) -> Result<Run> {
+        let (balance, patience) = (mode == Mode::On, PATIENCE * size.div_ceil(PATIENT_SIZE));
         let (Bench { lab, cluster, stop, .. }, home, dir) = (self.bench, self.bench.home()?, self.top.join(script.name));
         lab.set_quota(false)?;
         make_users(&dir)?;
         fs::write(dir.join("job.sh"), script.text).map_err(failed(format!("writing to {}", dir.display())))?;
-        let (status, said) = home.output(self.exec("bash job.sh prepare", &dir))?;
+        let (status, said) = home.output(self.exec(&format!("N={size} bash job.sh prepare"), &dir))?;
         if !status.success() {
             return Err(bad(script.name, format!("cannot prepare the job: {status}: {}", said.trim())));
         }
         std::thread::sleep(SETTLE);
-        lab.set_quota(true)?;
+        let _turn = self.turns.filter(|_| mode != Mode::Off).map(|path| turns::take(path, stop)).transpose()?;
+        lab.set_quota(mode != Mode::Trial)?;
         cluster.set_balance(balance)?;
-        let (moves, started) = (cluster.migrations()?, Instant::now());
+        let (moves, used, started) = (cluster.migrations()?, lab.usage(home)?, Instant::now());
         let mut asked = started;
-        let mut job = home.spawn(self.exec("bash job.sh >stdout 2>stderr", &dir).signal_on_disconnect(Signal::SIGKILL))?;
+        let mut job =
+            home.spawn(self.exec(&format!("N={size} bash job.sh >stdout 2>stderr"), &dir).signal_on_disconnect(Signal::SIGKILL))?;
         let mut status = None;
-        while status.is_none() && started.elapsed() < PATIENCE {
+        while status.is_none() && started.elapsed() < patience {
             stop.check()?;
             if balance && asked.elapsed() >= EXPLAIN_INTERVAL {
                 asked = Instant::now();
@@ -165,7 +209,7 @@ impl<'a> Everyday<'a> {
             }
             status = job.wait_for(Some(TICK))?;
         }
-        let seconds = started.elapsed().as_secs_f64();
+        let seconds = if mode == Mode::Trial { lab.usage(home)?.saturating_sub(used) } else { started.elapsed() }.as_secs_f64();
         cluster.set_balance(false)?;
         prepare(home, ["sh".into(), "-c".into(), KILL_REST.into(), "sh".into(), dir.clone().into()].into())?;
         let last_line = |name: &str| {

@@ -33,6 +33,9 @@ pub(super) struct Stored {
     /// What `explain` has said of a job before its first move.
     #[serde(default)]
     pub(super) reasons: BTreeMap<String, String>,
+    /// The size in percent that `--worker-seconds` has chosen for each job.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) sizes: BTreeMap<String, u32>,
 }
 
 pub(crate) fn command(GainsArgs { result }: &GainsArgs) -> Result<()> {
@@ -47,16 +50,24 @@ pub(crate) fn table_of(results: &[PathBuf]) -> Result<String> {
         serde_json::from_slice(&bytes).with_context(|| format!("{} is not a result of `harm --json`", result.display()))
     };
     let all: Vec<Stored> = results.iter().map(read).collect::<Result<_>>()?;
-    let conditions: String = all.iter().filter_map(Stored::conditions).collect();
-    Ok(conditions + &all.into_iter().reduce(Stored::join).context("no result is named")?.table())
+    Ok(conditions(&all) + &all.into_iter().reduce(Stored::join).context("no result is named")?.table())
+}
+
+/// One paragraph for each set of conditions.
+fn conditions(all: &[Stored]) -> String {
+    let mut sets: Vec<((&str, String), usize)> = Vec::new();
+    for Stored { conditions, report, .. } in all {
+        let Some(Conditions { version, setting, cpus, cpu, kernel, .. }) = conditions else { continue };
+        let set = (version.as_str(), format!("{setting}, which share {cpus} CPUs ({cpu}) and Linux {kernel}"));
+        match sets.iter_mut().find(|(known, _)| *known == set) {
+            Some((_, jobs)) => *jobs += report.rows.len(),
+            None => sets.push((set, report.rows.len())),
+        }
+    }
+    sets.iter().map(|((version, place), jobs)| format!("Version {version} ran {jobs} of the jobs on {place}.\n\n")).collect()
 }
 
 impl Stored {
-    fn conditions(&self) -> Option<String> {
-        let (Conditions { version, setting, cpus, cpu, kernel, .. }, jobs) = (self.conditions.as_ref()?, self.report.rows.len());
-        Some(format!("Version {version} ran {jobs} of the jobs on {setting}, which share {cpus} CPUs ({cpu}) and Linux {kernel}.\n\n"))
-    }
-
     fn join(mut self, other: Self) -> Self {
         self.report.rows.extend(other.report.rows);
         self.report.skipped.extend(other.report.skipped);

@@ -5,6 +5,7 @@
 //!
 //! * `# Job: TEXT`: its description in the manual.
 //! * `# Needs: PROGRAM ...`: the job is skipped without one of them.
+//! * `# Workers: COUNT`, if it has other than three busy processes at a time.
 //! * `# Changed on node2: LIBRARY HOW`, optionally: see [`Change`].
 
 /// One everyday job.
@@ -101,6 +102,10 @@ impl<'a> Script<'a> {
 
     pub(super) fn needs(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         self.header("Needs").unwrap_or_default().split_whitespace()
+    }
+
+    pub(super) fn workers(&self) -> u32 {
+        self.header("Workers").and_then(|count| count.parse().ok()).unwrap_or(3)
     }
 
     /// The library that differs on the second node.

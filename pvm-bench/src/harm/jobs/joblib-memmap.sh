@@ -1,6 +1,7 @@
 #!/bin/bash
 # Job: three programs at once, each with three workers of joblib that write their rows into one numpy.memmap
 # Needs: ~/venv/bin/python
+# Workers: 9
 set -euo pipefail
 export SIZE=$((2200 * ${N:-100} / 100))
 

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Job: three Python programs at once, each with a ProcessPoolExecutor(2), started by fork
 # Needs: python3
+# Workers: 6
 set -euo pipefail
 export SIZE=$((800 * ${N:-100} / 100))
 

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Job: three programs of Python 3.14 at once, each with a ProcessPoolExecutor(2) (forkserver)
 # Needs: ~/conda/bin/python
+# Workers: 6
 set -euo pipefail
 export SIZE=$((800 * ${N:-100} / 100))
 

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Job: PyTorch, three trainings at once, each with DataLoader(num_workers=3), started by forkserver
 # Needs: ~/torch/bin/python
+# Workers: 9
 set -euo pipefail
 export SIZE=$((240 * ${N:-100} / 100))
 
