@@ -85,6 +85,7 @@ impl Environment {
     /// The file system cannot be mounted, or there can be no more threads.
     pub fn start(home: UnixStream, mount_point: &Path, folders: Vec<String>, is_root: bool, hooks: Hooks) -> io::Result<Self> {
         let (mount, device) = Mount::make_for_trees()?;
+        let number = mount.cached_device()?;
         let invalidator = Invalidator::start(Some((device.try_clone()?, mount.system()?)), Vec::new())?;
         let order = Arc::new(Order { marks: Mutex::default(), invalidator: invalidator.clone() });
         let announced = order.clone();
@@ -95,7 +96,7 @@ impl Environment {
         own.accept_pushes();
         let trees = serve_trees(Job::here(Present::new(own), None), device, (folders.clone(), is_root), hooks, THREADS)?;
         mount.attach(mount_point)?;
-        Ok(Self { trees, device: mount.device()?, mount, folders, order, last_job: AtomicU64::default() })
+        Ok(Self { trees, device: number, mount, folders, order, last_job: AtomicU64::default() })
     }
 
     /// Serves the seats whose sockets come by `shim`, until none is left. The caller must then exit.

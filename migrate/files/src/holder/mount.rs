@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use mosix_sys::procfs;
-use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, openat, statx};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string,
     fsmount, fsopen, move_mount, open_tree,
@@ -123,6 +123,15 @@ impl Mount {
     /// Nobody serves it any more.
     pub fn device(&self) -> io::Result<u64> {
         Ok(rustix::fs::fstat(&self.tree)?.st_dev)
+    }
+
+    /// Like [`Self::device`], without a request to the server.
+    ///
+    /// The server's own process must use this. A request that has been read cannot be interrupted: if the process were killed before its
+    /// answer, the calling thread would wait forever, and keep the connection open.
+    pub(crate) fn cached_device(&self) -> io::Result<u64> {
+        let status = statx(&self.tree, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        Ok(rustix::fs::makedev(status.stx_dev_major, status.stx_dev_minor))
     }
 
     /// The kernel's number of the mount, by which CRIU knows its files.
