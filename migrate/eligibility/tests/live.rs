@@ -202,6 +202,25 @@ fn a_memory_file_moves_with_its_only_holder() {
 }
 
 #[test]
+fn a_silent_file_server_of_another_process_is_not_waited_for() {
+    use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen};
+
+    let Some(_alone) = alone() else { return };
+    let Ok(device) = File::options().read(true).write(true).open("/dev/fuse") else { return println!("skipped: needs /dev/fuse") };
+    let child = sleeper(|command| {
+        command.stdin(nix::sys::memfd::memfd_create("test", nix::sys::memfd::MFdFlags::MFD_CLOEXEC).expect("a memory file"));
+    });
+    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC).expect("FUSE");
+    let number = std::os::fd::AsRawFd::as_raw_fd(&device).to_string();
+    for (key, value) in [("fd", number.as_str()), ("rootmode", "40000"), ("user_id", "0"), ("group_id", "0")] {
+        fsconfig_set_string(&context, key, value).expect("an option");
+    }
+    fsconfig_create(&context).expect("a file system");
+    let _silent = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).expect("a mount");
+    assert_eq!(plan(&facts_of(child.pid(), "sleep")).channels, []);
+}
+
+#[test]
 fn an_input_file_shared_with_the_parent_is_served() {
     let Some(_alone) = alone() else { return };
     let file = File::open("/etc/passwd").expect("a file");

@@ -9,8 +9,9 @@ use std::ffi::CString;
 
 use mosix_sys::{fd_table, procfs};
 use nix::dir::Dir;
-use nix::fcntl::{AtFlags, OFlag};
-use nix::sys::stat::{FileStat, Mode, fstatat, stat};
+use nix::fcntl::OFlag;
+use nix::sys::stat::{FileStat, Mode, stat};
+use rustix::fs::{AtFlags, StatxFlags, makedev, statx};
 
 use super::fds::leads_to;
 use super::share::user_processes;
@@ -127,8 +128,9 @@ fn found_in(other: i32, wanted: &Wanted) -> Vec<Use> {
     let Ok(mut directory) = Dir::open(format!("/proc/{}/fd", fd_table::owner(other)).as_str(), flags, Mode::empty()) else { return found };
     let names: Vec<CString> = directory.iter().flatten().map(|entry| entry.file_name().to_owned()).collect();
     for name in names {
-        if let Ok(held) = fstatat(&directory, name.as_c_str(), AtFlags::empty()) {
-            found.extend(wanted.inodes.get(&(held.st_dev, held.st_ino)).into_iter().flatten());
+        // Another process may hold a file whose server does not answer.
+        if let Ok(held) = statx(&directory, name.as_c_str(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
+            found.extend(wanted.inodes.get(&(makedev(held.stx_dev_major, held.stx_dev_minor), held.stx_ino)).into_iter().flatten());
         }
     }
     found
