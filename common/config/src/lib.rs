@@ -115,7 +115,8 @@ impl Config {
     /// # Errors
     /// A value is out of bounds.
     pub fn parse(text: &str, path: &Path) -> Result<Self> {
-        let mut config: Self = toml::from_str(text).with_context(|| format!("in the configuration {}", path.display()))?;
+        let parsed = toml::from_str(text).map_err(|error| anyhow::Error::msg(mosix_wire::format::toml_error(text, &error)));
+        let mut config: Self = parsed.with_context(|| format!("in the configuration {}", path.display()))?;
         config.check().with_context(|| format!("in the configuration {}", path.display()))?;
         config.file = path.to_owned();
         Ok(config)

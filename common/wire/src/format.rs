@@ -62,6 +62,24 @@ pub fn clean(text: &str) -> String {
     text.chars().map(|c| if c.is_control() || reorders(c) { '?' } else { c }).collect()
 }
 
+/// The cause and the place of an error in the TOML `text`, on one line. The parser's own message repeats the whole line of the text.
+pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    const MAX_CHARS: usize = 400;
+    let message = error.message().trim_end().replace('\n', "; ");
+    let cause: String = message.chars().take(MAX_CHARS).chain((message.chars().count() > MAX_CHARS).then_some('…')).collect();
+    let Some((before, rest)) = error.span().and_then(|span| text.split_at_checked(span.start)) else { return clean(&cause) };
+    let start = before.rsplit('\n').next().unwrap_or_default();
+    let line: String = start.chars().chain(rest.chars().take_while(|c| !matches!(c, '\r' | '\n'))).take(MAX_CHARS / 5).collect();
+    clean(&format!("line {}, column {} (`{}`): {cause}", before.matches('\n').count() + 1, start.chars().count() + 1, line.trim()))
+}
+
+/// A cell of a CSV file, which a spreadsheet takes neither for several cells nor for a formula.
+pub fn csv_cell(text: &str) -> String {
+    let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
+    let text = if is_formula { format!("'{text}") } else { text.to_owned() };
+    if text.contains([',', '"', '\n', '\r']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+}
+
 /// The speed of a link.
 pub fn bit_rate(bytes_per_s: f64) -> String {
     let mbit = bytes_per_s * 8.0 / 1e6;
@@ -77,6 +95,18 @@ pub fn natural(name: &str) -> (&str, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_toml_error_is_one_short_line_with_its_place() {
+        let text = format!("a = 1\nb = {}\n", "x".repeat(200_000));
+        let said = toml_error(&text, &text.parse::<toml::Table>().unwrap_err());
+        assert!(said.starts_with("line 2, column 5 (`b = xx") && said.len() < 600 && !said.contains('?'), "{said}");
+    }
+
+    #[test]
+    fn a_csv_cell_stays_text() {
+        assert_eq!(["=1+1", "-1.5", "@a,b", "plain"].map(csv_cell), ["'=1+1", "-1.5", "\"'@a,b\"", "plain"]);
+    }
 
     #[test]
     fn bytes_have_fitting_units() {

@@ -57,6 +57,7 @@ pub(crate) fn set_role(dir: &Path, change: &RoleChange, output: Output) -> Resul
 
 pub(crate) fn list(dir: &Path, output: Output) -> Result<()> {
     let members = cluster::members(dir)?;
+    cluster::signature_warning(dir).iter().for_each(|warning| eprintln!("mosixctl: warning: {}", clean(warning)));
     let roles: Vec<_> = members.iter().map(|member| (member.name.as_str(), members.role(&member.name))).collect();
     let rows: Vec<_> = roles.iter().map(|(name, role)| json!({ "name": name, "sends": role.sends, "holds": role.holds })).collect();
     output.print(&json!({ "default": members.default_role(), "nodes": rows, "weights": members.weights() }), || {

@@ -56,7 +56,10 @@ impl Configured {
     /// `None` if there is no file.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>> {
         match std::fs::read_to_string(path) {
-            Ok(text) => Ok(Some(toml::from_str(&text).with_context(|| format!("in {}", path.display()))?)),
+            Ok(text) => Ok(Some(
+                toml::from_str(&text)
+                    .map_err(|error| anyhow::anyhow!("in {}: {}", path.display(), mosix_wire::format::toml_error(&text, &error)))?,
+            )),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
         }

@@ -7,7 +7,8 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 /// Each warning begins with its key.
 pub(crate) fn of(config: &Config) -> Vec<String> {
-    [paths(config), numbers(config), exclusions(config)].concat()
+    let signature = mosix_wire::cluster::signature_warning(&config.cluster_dir).map(|warning| format!("cluster_dir: {warning}"));
+    [paths(config), numbers(config), exclusions(config), Vec::from_iter(signature)].concat()
 }
 
 fn paths(config: &Config) -> Vec<String> {

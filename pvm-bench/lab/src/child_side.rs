@@ -59,7 +59,7 @@ impl Plan {
             program: text(look_up(name.as_ref(), path).into_os_string().as_bytes().to_vec())?,
             argv: request.argv.iter().map(|arg| text(arg.as_bytes().to_vec())).collect::<Result<_, _>>()?,
             env,
-            cwd: request.cwd.clone(),
+            cwd: request.cwd.clone().into(),
             run_as: request.run_as,
             groups: groups.to_vec(),
             cpu,

@@ -46,7 +46,7 @@ impl Exec {
         let request = ExecRequest {
             argv: argv.into_iter().map(Into::into).collect(),
             env: std::env::vars_os().collect(),
-            cwd: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),
+            cwd: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")).into(),
             throttled: true,
             wait: true,
             signal_on_disconnect: None,
@@ -67,7 +67,7 @@ impl Exec {
     /// Sets the folder it starts in.
     #[must_use]
     pub fn cwd(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.request.cwd = dir.into();
+        self.request.cwd = dir.into().into();
         self.inherits_cwd = false;
         self
     }
@@ -196,7 +196,7 @@ fn spawn(node: &str, node_dir: &Path, mut exec: Exec) -> Result<Child> {
     })?;
     // A caller in the same node has the same directories.
     if exec.inherits_cwd && std::env::var_os("MOSIX_LAB_NODE").is_none_or(|own| own != node) {
-        exec.request.cwd = View::load(node_dir)?.start_dir(&exec.request.cwd).to_owned();
+        exec.request.cwd = View::load(node_dir)?.start_dir(exec.request.cwd.as_ref()).into();
     }
     let or_null = |fd: Option<OwnedFd>, write: bool| fd.map_or_else(|| null(write), Ok);
     let stdio = [or_null(exec.stdin, false)?, or_null(exec.stdout, true)?, or_null(exec.stderr, true)?];

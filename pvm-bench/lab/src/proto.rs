@@ -40,8 +40,8 @@ pub struct ExecRequest {
     pub argv: Vec<OsString>,
     /// Its whole environment.
     pub env: Vec<(OsString, OsString)>,
-    /// Its folder.
-    pub cwd: PathBuf,
+    /// Its folder. A path would have to be UTF-8 on the wire.
+    pub cwd: OsString,
     /// In the node's quota, or in the sibling group without.
     pub throttled: bool,
     /// Whether the client wants [`Reply::Exited`].

@@ -13,6 +13,9 @@ use crate::{Result, SimError, bad};
 
 /// Most combinations of variants, sweeps and seeds.
 const MAX_RUNS: usize = 100_000;
+const MAX_SWEEPS: usize = 64;
+/// Each part nests a table, and nested tables are dropped recursively.
+const MAX_PATH_PARTS: usize = 16;
 
 /// One scenario to run, one time.
 #[derive(Debug, Clone)]
@@ -72,7 +75,7 @@ impl Plan {
     /// It is no valid scenario, or has values out of bounds.
     pub fn parse(source: &str, text: &str) -> Result<Self> {
         let syntax = |why: String| SimError::Syntax { path: source.to_owned(), why };
-        let mut table: toml::Table = text.parse().map_err(|e: toml::de::Error| syntax(e.to_string()))?;
+        let mut table: toml::Table = text.parse().map_err(|error| syntax(mosix_wire::format::toml_error(text, &error)))?;
         let variants: Vec<Variant> = take(&mut table, "variants").map_err(&syntax)?;
         let sweeps: Vec<Sweep> = take(&mut table, "sweep").map_err(&syntax)?;
         let variants = if variants.is_empty() { vec![Variant { name: "base".to_owned(), set: toml::Table::new() }] } else { variants };
@@ -116,6 +119,10 @@ fn take<T: serde::de::DeserializeOwned>(table: &mut toml::Table, key: &str) -> s
 
 /// All combinations of the sweeps' values.
 fn points(sweeps: &[Sweep]) -> Result<Vec<Vec<(&str, &toml::Value)>>> {
+    let count = sweeps.iter().try_fold(1_usize, |count, sweep| count.checked_mul(sweep.values.len()));
+    if !count.is_some_and(|count| (1..=MAX_RUNS).contains(&count)) || sweeps.len() > MAX_SWEEPS {
+        return Err(bad("sweep", format!("must have at most {MAX_SWEEPS} paths, and from 1 to {MAX_RUNS} combinations")));
+    }
     let mut points = vec![Vec::new()];
     for sweep in sweeps {
         let longer = |point: &Vec<_>| {
@@ -127,15 +134,15 @@ fn points(sweeps: &[Sweep]) -> Result<Vec<Vec<(&str, &toml::Value)>>> {
             values.collect::<Vec<_>>()
         };
         points = points.iter().flat_map(longer).collect();
-        if points.is_empty() || points.len() > MAX_RUNS {
-            return Err(bad("sweep", format!("must have from 1 to {MAX_RUNS} combinations")));
-        }
     }
     Ok(points)
 }
 
 /// Sets what a path of names and places (`jobs.0.count`) leads to. The last name may be new.
 fn set(value: &mut toml::Value, path: &str, new: toml::Value) -> Result<()> {
+    if path.split('.').count() > MAX_PATH_PARTS {
+        return Err(bad("a path of `sweep` or `variants`", format!("must have at most {MAX_PATH_PARTS} parts")));
+    }
     let (mut at, mut parts) = (value, path.split('.').peekable());
     while let Some(part) = parts.next() {
         let is_last = parts.peek().is_none();

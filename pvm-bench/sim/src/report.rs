@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use mosix_wire::format::csv_cell;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{Plan, PlannedRun};
@@ -148,9 +149,9 @@ impl Report {
             let _ = write!(
                 text,
                 "{},{},{},{},{}",
-                quoted(&self.scenario),
-                quoted(&point.variant),
-                quoted(&point.point),
+                csv_cell(&self.scenario),
+                csv_cell(&point.variant),
+                csv_cell(&point.point),
                 point.runs,
                 point.never_balanced
             );
@@ -195,10 +196,6 @@ impl Report {
         }
         text
     }
-}
-
-fn quoted(text: &str) -> String {
-    if text.contains([',', '"', '\n']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
 }
 
 /// Groups the runs, which come variant by variant and point by point.

@@ -119,7 +119,7 @@ pub fn csv(runs: &[Run]) -> String {
             conditions.memory_gib.to_string(),
             conditions.setting.clone(),
         ];
-        text += &cells.map(quoted).join(",");
+        text += &cells.map(|cell| mosix_wire::format::csv_cell(&cell)).join(",");
         text.push('\n');
     }
     text
@@ -130,10 +130,6 @@ fn or_empty(value: Option<impl ToString>) -> String {
 }
 
 /// As RFC 4180 has it.
-fn quoted(cell: String) -> String {
-    if cell.contains([',', '"', '\n']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{Figures, conditions::Conditions};

@@ -117,6 +117,18 @@ pub fn signed(dir: &Path) -> Result<Option<SignedMembers>, ClusterError> {
     Ok(Some(list).filter(|_| is_good))
 }
 
+/// A warning if the folder's list was changed by hand, and will not be signed again here.
+pub fn signature_warning(dir: &Path) -> Option<String> {
+    let was_signed = members::read(&dir.join(MEMBERS)).is_ok_and(|stored| !stored.signature.is_empty());
+    (was_signed && !holds_authority(dir) && signed(dir).is_ok_and(|list| list.is_none())).then(|| {
+        format!(
+            "{} was changed after it was signed, so the change applies only to this node, until the next list replaces it. \
+             Make the change with `mosixctl cluster` on the node that has {CA_KEY}",
+            dir.join(MEMBERS).display()
+        )
+    })
+}
+
 /// Stores a list that another node sent, if it is newer than the folder's own. Returns whether it was.
 ///
 /// # Errors

@@ -38,7 +38,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use access::{Forbidden, Ids, Role, reset_role, set_role, set_weight};
 pub use admit::Refusal;
-pub use list::{Roster, SignedMembers, accept, holds_authority, sign, signed, version};
+pub use list::{Roster, SignedMembers, accept, holds_authority, sign, signature_warning, signed, version};
 pub use members::{Member, Members, check_name};
 pub use tokens::{BadToken, TOKENS, Token, TokenRow, make_token, revoke_token, tokens};
 
