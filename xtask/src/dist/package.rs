@@ -139,8 +139,13 @@ fn pack_deb(workspace: &Workspace, package: &Package, root: &Path, version: &Ver
 fn pack_tarball(workspace: &Workspace, root: &Path, version: &Version, out: &Path) -> Result<String> {
     let name = format!("{}.tar.gz", MOSIX.stem(version));
     let mut tar = workspace.command("tar");
-    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mtime", &version.date]);
-    output_of(tar.arg("--file").arg(out.join(&name)).arg("--directory").arg(root).args(["etc", "usr"]))?;
+    tar.args(["--create", "--gzip", "--owner=0", "--group=0", "--numeric-owner", "--mtime", &version.date]);
+    // An entry for a directory of the system would change its mode, or replace a link, such as Fedora's /usr/sbin.
+    let mut find = workspace.command("find");
+    let listed = output_of(find.current_dir(root).args(["etc", "usr", "!", "-type", "d", "-o", "-path", "*/mosix*"]))?;
+    let mut entries: Vec<&str> = listed.lines().collect();
+    entries.sort_unstable();
+    output_of(tar.arg("--file").arg(out.join(&name)).arg("--directory").arg(root).arg("--no-recursion").args(entries))?;
     Ok(name)
 }
 
