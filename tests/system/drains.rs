@@ -34,12 +34,18 @@ impl Disk {
     }
 }
 
-/// Runs each function in a boot of its own.
+/// Runs each function in a boot of its own. The next boot deletes the paths that it lists in the file `temporary`.
 fn boots(functions: &[&str]) {
     let disk = Disk::new();
     for function in functions {
         let Some(bed) = disk.boot(&function.replace('_', "-")) else { return };
         disk.start(&bed, function, function).finish();
+        drop(bed);
+        let list = disk.0.path().join("run/temporary");
+        for path in fs::read_to_string(&list).unwrap_or_default().lines() {
+            fs::remove_dir_all(path).or_else(|_| fs::remove_file(path)).unwrap();
+        }
+        let _ = fs::remove_file(list);
     }
 }
 

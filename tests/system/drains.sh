@@ -52,7 +52,7 @@ locks() {
         while kill -0 $(cat pid); do sleep 0.2; done; test -e first.done && rmdir "$dir" && touch waiter.done'
     await test -s name
     drain_jobs 3
-    rmdir "$(cat name)"
+    cp name temporary
 }
 
 locks_after() {
@@ -104,7 +104,6 @@ pool() {
     # Even with -ignore_readdir_race, find fails if another test removes a directory meanwhile.
     find /dev/shm /tmp -maxdepth 1 -user 4246 >temporary || true
     grep sem temporary
-    xargs rm -r <temporary
 }
 
 pool_after() { finish pool; }

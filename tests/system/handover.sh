@@ -134,14 +134,14 @@ deletes() {
     [ "$(tar -xOf deleted-by-node1-2.tar)" = undo ]
 }
 
-# A loop of short commands, whose temporary directory is deleted as by a boot.
+# A loop of short commands, whose temporary directory is deleted.
 temporary() {
     piped job bash -c 'dir=$(mktemp -d); echo 7 >$dir/code; echo $dir; until [ -e $dir/end ]; do now=$(date); done; read code <$dir/code; rm -r $dir; exit $code'
     await test -s job.out
     refused "does not share $(cat job.out)" mosixctl handover $!
     mosixctl park $!
     rm -r "$(cat job.out)"
-    mosixctl resume $!
+    mosixctl resume --force $!
     touch "$(cat job.out)/end"
     exits 7 wait $!
 }
@@ -172,7 +172,7 @@ substituted() {
     "${stranger[@]}" mkdir -m 777 "$dir"
     refused 'user 4243 has taken its name' mosixctl resume $first
     rmdir "$dir"
-    mosixctl resume $first
+    mosixctl resume --force $first
     touch "$dir/end"
     exits 7 wait $first
 
@@ -287,6 +287,7 @@ results() {
     mosixctl node drain --all >drained
     grep 'node1-1.* is kept with the directories' drained
     rm -r "$dir"
+    sed -i 's/"boot":"/&earlier /' $(find /run/mosix /var/lib/mosix -path '*/results/index.json')
     mosixctl node open
     await grep -x 42 "$dir/result"
     rm -r "$dir"

@@ -135,7 +135,7 @@ parked() {
     ctl handover $job node1
     ctl park $job
     rm -r "$dir"
-    ctl resume $job
+    ctl resume --force $job
     conclude
     grep 1 "$dir/result"
     rm -r "$dir"
@@ -166,7 +166,7 @@ across_releases() {
     exits 1 test -e journal
     remove
 
-    ctl resume $parked
+    ctl resume --force $parked
     job=$parked conclude
     rm -r "$scratch"
 }

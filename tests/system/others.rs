@@ -34,7 +34,8 @@ fn lab_a_guest_sees_home_and_home_hears_it() {
     }
     for target in ["node2", "node3", "home", "node2"] {
         bed.must_move(root, target);
-        assert_eq!(shell.ask(&sees(first)), "sleep 1234", "on {target}");
+        // Other users of a holder must not see the arguments.
+        assert_eq!(shell.ask(&sees(first)), if target == "home" { "sleep 1234" } else { "sleep" }, "on {target}");
         assert_eq!(shell.ask(&format!("ls /./proc | grep -cx {first}")), "1", "on {target}");
         assert_eq!(shell.ask("kill -0 $PPID; echo $?"), "0", "its parent, on {target}");
         // The pipe at home is root's.

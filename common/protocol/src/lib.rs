@@ -15,6 +15,7 @@ pub mod attribute;
 pub mod bandwidth;
 pub mod clock;
 pub mod keepalive;
+pub mod lobby;
 pub mod local;
 pub mod named_file;
 pub mod network;

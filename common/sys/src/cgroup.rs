@@ -50,6 +50,11 @@ impl Cgroup {
         Ok(std::fs::read_to_string(self.dir.join(file))?.lines().any(|line| line == wanted))
     }
 
+    /// Opens a file of the cgroup on which to take a flock(2). Only root can open it, so no user can hold that lock.
+    pub fn lock_file(&self) -> io::Result<std::fs::File> {
+        std::fs::File::options().write(true).open(self.dir.join("cgroup.kill"))
+    }
+
     /// Processes in it.
     pub fn processes(&self) -> io::Result<Vec<i32>> {
         Ok(procfs::list(&std::fs::read_to_string(self.dir.join("cgroup.procs"))?).collect())

@@ -27,3 +27,13 @@ pub fn receive(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     };
     Ok(control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None }))
 }
+
+/// Raises the limit of open files to the hard limit. The usual soft limit is 1024, and a guest with sockets alone needs about 26.
+///
+/// # Errors
+/// From setrlimit(2).
+pub fn raise_limit() -> nix::Result<()> {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)
+}

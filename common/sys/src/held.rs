@@ -77,7 +77,7 @@ pub fn execute_again(pid: i32, skipped: u64, limit: Duration, cancel: impl FnOnc
         }
         sys::set_registers(pid, next).and_then(|()| sys::detach(pid, 0)).map_err(os("PTRACE_DETACH"))
     };
-    as_tracer(pid, "execute", || work().map_err(|failure| failed(pid, failure)))
+    as_tracer(pid, || work().map_err(|failure| failed(pid, failure)))
 }
 
 /// The addresses of path, arguments and environment. The initial stack holds the number of arguments, and then both lists.

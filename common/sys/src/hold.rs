@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use libc::user_regs_struct;
 
-use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS, UNSTARTED};
+use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS, STATE, UNSTARTED};
 use crate::park::with_stopped;
 use crate::partial::{self, place};
 use crate::procfs::{self, maps, text};
@@ -25,6 +25,8 @@ pub const RENEWAL: Duration = Duration::from_nanos(SLICE_NS / 4);
 /// Time limit for the process to stop. It needs a CPU for that.
 const STOP_LIMIT: Duration = Duration::from_secs(1);
 const LOADER: &str = "/ld-linux-x86-64.so.2";
+
+type State = [u8; 3];
 
 /// A process that sleeps for as long as this is renewed.
 #[derive(Debug)]
@@ -73,8 +75,13 @@ impl Hold {
 
     fn install(pid: i32, address: u64, now: user_regs_struct, is_unstarted: bool) -> io::Result<Self> {
         let (hold, mut code) = (Self::at(pid, address)?, CODE);
-        code[RESUME..LEASE].copy_from_slice(&now.rip.to_ne_bytes());
-        code[UNSTARTED] = is_unstarted.into();
+        // execve(2) leaves the last word of the stack unused.
+        let stack = maps(&text(pid, "maps")?).rfind(|entry| entry.name == "[stack]").and_then(|entry| entry.addresses());
+        let (state_at, mut state) = (stack.ok_or(io::ErrorKind::NotFound)?.end - size_of::<u64>() as u64, State::default());
+        code[RESUME..STATE].copy_from_slice(&now.rip.to_ne_bytes());
+        code[STATE..].copy_from_slice(&state_at.to_ne_bytes());
+        state[UNSTARTED] = is_unstarted.into();
+        hold.memory.write_all_at(&state, state_at)?;
         hold.memory.write_all_at(&code, address)?;
         sys::set_registers(pid, user_regs_struct { rip: address, orig_rax: u64::MAX, ..now })?;
         Ok(hold)
@@ -94,11 +101,18 @@ impl Hold {
         Self::at(pid, place::before_code(pid, BYTES as u64).find(has_code)?).ok()
     }
 
-    /// The present lease; `None` after the release, or if the code is gone.
-    fn lease(&self) -> Option<u8> {
-        let mut found = [0; BYTES];
-        self.memory.read_exact_at(&mut found, self.address).ok()?;
-        (found[..RESUME] == CODE[..RESUME] && found[RELEASED] == 0).then_some(found[LEASE])
+    /// The address and the value of its state; `None` if the code is gone.
+    fn state(&self) -> Option<(u64, State)> {
+        let (mut code, mut state) = ([0; BYTES], State::default());
+        self.memory.read_exact_at(&mut code, self.address).ok().filter(|()| code[..RESUME] == CODE[..RESUME])?;
+        let address = u64::from_ne_bytes(code[STATE..].try_into().ok()?);
+        self.memory.read_exact_at(&mut state, address).ok().map(|()| (address, state))
+    }
+
+    /// Changes a byte of the state. Returns false after the release.
+    fn change(&self, byte: usize, new: impl FnOnce(u8) -> u8) -> bool {
+        let unreleased = self.state().filter(|(_, state)| state[RELEASED] == 0);
+        unreleased.is_some_and(|(address, state)| self.memory.write_all_at(&[new(state[byte])], address + byte as u64).is_ok())
     }
 
     /// Whether the process sleeps in this hold at present.
@@ -111,14 +125,13 @@ impl Hold {
     /// Whether the hold has begun before the program's first instruction. It may have expired since.
     #[must_use]
     pub fn precedes_program(&self) -> bool {
-        let mut flag = [0];
-        self.memory.read_exact_at(&mut flag, self.address + UNSTARTED as u64).is_ok_and(|()| flag != [0])
+        self.state().is_some_and(|(_, state)| state[UNSTARTED] != 0)
     }
 
     /// Whether nobody has released the hold. It may have expired.
     #[must_use]
     pub fn is_unreleased(&self) -> bool {
-        self.lease().is_some()
+        self.state().is_some_and(|(_, state)| state[RELEASED] == 0)
     }
 
     /// Whether the process, which must be frozen, has not left the hold.
@@ -132,15 +145,13 @@ impl Hold {
 
     /// Prolongs the sleep. It has no effect on a process that has continued.
     pub fn renew(&self) {
-        if let Some(lease) = self.lease() {
-            // After an error the hold expires.
-            let _ = self.memory.write_all_at(&[lease.wrapping_add(1)], self.address + LEASE as u64);
-        }
+        // After an error the hold expires.
+        self.change(LEASE, |lease| lease.wrapping_add(1));
     }
 
     /// Lets a stopped process continue as soon as it runs again, and its copy, too. Returns false if it was not held.
     pub fn release_stopped(&self) -> bool {
-        self.lease().is_some() && self.memory.write_all_at(&[1], self.address + RELEASED as u64).is_ok()
+        self.change(RELEASED, |_| 1)
     }
 
     /// Lets the process continue now. Blocks until it has been woken.

@@ -7,13 +7,14 @@
 //! * [`park`]: a thread waits for its move before it makes a call.
 //! * [`held`]: a call that a supervisor holds is corrected, or its program started again.
 //! * [`pause`]: a process stands still for a while.
+//! * [`patience`]: a wait that a user can prolong has a limit.
 //! * [`priority`]: this process runs first while it moves another.
 //! * [`hold`]: a new process sleeps until it is placed.
 //! * [`container`]: processes with other mounts or users.
 //! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
-//! * [`user`]: file access as the user of a process. [`kernel`]: probes for its features. [`fd_table`]: descriptors that `/proc/PID/fd` does not show.
+//! * [`user`]: file access as the user of a process. [`modes`]: permissions of our own files. [`kernel`]: probes for its features. [`fd_table`]: descriptors that `/proc/PID/fd` does not show.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
@@ -24,6 +25,7 @@ compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere els
 pub mod allocator;
 pub mod bookings;
 pub mod cgroup;
+pub mod code_writer;
 pub mod container;
 mod cpus;
 pub mod descriptors;
@@ -36,9 +38,11 @@ pub mod job_namespace;
 pub mod keeper;
 pub mod kernel;
 pub mod memory_limits;
+pub mod modes;
 pub mod park;
 pub mod partial;
 pub mod path_text;
+pub mod patience;
 pub mod pause;
 pub mod priority;
 pub mod procfs;

@@ -109,7 +109,7 @@ pub(crate) fn with_stopped(
     work: impl FnOnce(user_regs_struct) -> io::Result<()> + Send,
 ) -> Result<(), VisitError> {
     let deadline = Instant::now() + limit;
-    as_tracer(tid, "park", || {
+    as_tracer(tid, || {
         sys::seize(tid, 0).map_err(os(tid, "PTRACE_SEIZE"))?;
         sys::interrupt(tid).or_else(ignore_gone).map_err(os(tid, "PTRACE_INTERRUPT"))?;
         wake();

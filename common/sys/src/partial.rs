@@ -137,6 +137,10 @@ pub(crate) fn continued(tid: i32, now: user_regs_struct) -> user_regs_struct {
 /// From the visit.
 pub fn make_room(pid: i32) -> Result<(), VisitError> {
     if place::has_room(pid) {
+        if crate::code_writer::needs_tracer() {
+            // It cannot be written while the other tracer holds the process.
+            place::install(pid);
+        }
         return Ok(());
     }
     visit(pid, Threads::One, LIMIT, |stopped| place::map_page(stopped.injector()).map_err(|failure| failed(pid, failure)))

@@ -64,6 +64,24 @@ pub fn join() {
     }
 }
 
+/// Lets the calling thread preempt all ordinary ones, for the rest of its life. It must sleep nearly always.
+pub fn make_urgent() {
+    // A cgroup may have no real-time budget.
+    raise(0);
+    if let Some(found) = get(0) {
+        set(
+            0,
+            libc::sched_attr {
+                sched_policy: libc::SCHED_FIFO as u32,
+                sched_priority: 1,
+                sched_runtime: 0,
+                sched_flags: RESET_ON_FORK,
+                ..found
+            },
+        );
+    }
+}
+
 /// Raises a short-lived child for the rest of its life, if there is a [`Boost`].
 pub fn extend_to(child: i32) {
     if state().boosts > 0 {
@@ -82,7 +100,7 @@ fn raise(thread: i32) -> Option<(i32, u64)> {
 }
 
 /// The ID of a thread that has exited may be reused, and `/proc` may belong to another PID namespace.
-fn is_own(thread: i32) -> bool {
+pub(crate) fn is_own(thread: i32) -> bool {
     // SAFETY: the call takes only integers, and signal 0 is not sent.
     unsafe { libc::syscall(libc::SYS_tgkill, std::process::id(), thread, 0) == 0 }
 }

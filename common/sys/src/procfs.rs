@@ -59,10 +59,32 @@ pub struct Status {
 
 /// The bytes of a file of `/proc/PID`. These files have the size 0, so [`std::fs::read`] would ask for it in vain, and then read in tiny steps.
 fn bytes(pid: impl Display, name: &str) -> io::Result<Vec<u8>> {
+    read_all(std::fs::File::open(format!("/proc/{pid}/{name}"))?)
+}
+
+fn read_all(file: std::fs::File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(4096);
-    std::fs::File::open(format!("/proc/{pid}/{name}"))?.take(u64::MAX).read_to_end(&mut bytes)?;
+    file.take(u64::MAX).read_to_end(&mut bytes)?;
     bytes.shrink_to_fit();
     Ok(bytes)
+}
+
+/// `cmdline` or `maps`, for a thread that also serves other processes. It starts a thread: see [`patience`](crate::patience).
+///
+/// # Errors
+/// From reading it, or [`io::ErrorKind::TimedOut`].
+pub fn memory_bytes(pid: impl Display, name: &str) -> io::Result<Vec<u8>> {
+    let (pid, file) = (pid.to_string(), std::fs::File::open(format!("/proc/{pid}/{name}"))?);
+    let user = || text(&pid, &format!("task/{pid}/status")).ok().and_then(|status| number(&status, "Uid")).unwrap_or(0);
+    crate::patience::within(&pid, user, || read_all(file))
+}
+
+/// The same as text.
+///
+/// # Errors
+/// As [`memory_bytes`].
+pub fn memory_text(pid: impl Display, name: &str) -> io::Result<String> {
+    memory_bytes(pid, name).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// A file of `/proc/PID`, such as `stat`. Not every one is UTF-8: the kernel cuts names at 15 bytes, within a letter, too.

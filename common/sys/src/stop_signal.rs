@@ -16,7 +16,7 @@ use crate::visit::{VisitError, as_tracer, failed, os, seize_others};
 /// The process is as it was, or has died.
 pub fn forget_terminal_stop(pid: i32, limit: Duration) -> Result<(), VisitError> {
     let deadline = Instant::now() + limit;
-    as_tracer(pid, "stop-signal", || {
+    as_tracer(pid, || {
         let mut threads = vec![pid];
         sys::seize(pid, 0).map_err(os(pid, "PTRACE_SEIZE"))?;
         sys::interrupt(pid).or_else(ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;

@@ -30,8 +30,30 @@ const RSEQ_CS: u64 = 8;
 /// Rounds of looking for new threads.
 const MAX_SWEEPS: usize = 100;
 
-/// Name of a thread that traces others only briefly. A visit waits for it.
-pub const BRIEF_TRACER: &str = "mosix-memory";
+/// Name of a thread that traces others only briefly. A visit, a move and a save wait for it.
+pub const BRIEF_TRACER: &str = "mosix-tracer";
+
+/// Whether this thread is a [`BRIEF_TRACER`], or has exited.
+#[must_use]
+pub fn is_brief_tracer(tracer: i32) -> bool {
+    let is_ours = |status: &str| procfs::field(status, "Name") == Some(BRIEF_TRACER) && procfs::number(status, "Uid") == Some(0);
+    procfs::text(tracer, "status").ok().is_none_or(|status| is_ours(&status))
+}
+
+/// Waits until no [`BRIEF_TRACER`] traces this thread, for at most a second. Returns its tracer, or 0.
+///
+/// # Errors
+/// The thread has ended.
+pub fn lasting_tracer(tid: i32) -> io::Result<i32> {
+    let deadline = Instant::now() + Duration::from_secs(1);
+    loop {
+        let tracer = procfs::status(tid)?.tracer;
+        if tracer == 0 || !is_brief_tracer(tracer) || Instant::now() >= deadline {
+            return Ok(tracer);
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
 
 /// Which threads stand still during a visit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -196,7 +218,7 @@ pub fn visit_blocked<T: Send>(
     unblock: impl FnOnce() + Send,
     work: impl FnOnce(&mut Stopped) -> Result<T, VisitError> + Send,
 ) -> Result<T, VisitError> {
-    as_tracer(pid, "visit", || {
+    as_tracer(pid, || {
         let mut stopped = arrive(pid, threads, limit, unblock)?;
         let result = work(&mut stopped);
         let left = leave_after(stopped, || ());
@@ -210,9 +232,10 @@ fn repeat_in_stopped(pid: i32) {
 }
 
 /// Runs this on a thread of its own: it ends with this, and the kernel lets go of everything that it still traces.
-pub(crate) fn as_tracer<T: Send>(pid: i32, name: &str, run: impl FnOnce() -> Result<T, VisitError> + Send) -> Result<T, VisitError> {
+pub(crate) fn as_tracer<T: Send>(pid: i32, run: impl FnOnce() -> Result<T, VisitError> + Send) -> Result<T, VisitError> {
     std::thread::scope(|scope| {
-        let tracer = std::thread::Builder::new().name(name.into()).spawn_scoped(scope, run).map_err(os(pid, "starting a thread"))?;
+        let tracer =
+            std::thread::Builder::new().name(BRIEF_TRACER.into()).spawn_scoped(scope, run).map_err(os(pid, "starting a thread"))?;
         tracer.join().unwrap_or(Err(VisitError::Unsuitable { pid, why: "could not be visited: the visitor panicked" }))
     })
 }
@@ -286,8 +309,8 @@ fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool,
     Ok(Stopped { pid, threads, injector, mask, rseq, dispatch, frame })
 }
 
-/// `PTRACE_SEIZE`. Waits for a guest's agent, which traces a thread during each access to a semaphore at home.
-fn seize(tid: i32, options: i32) -> io::Result<()> {
+/// `PTRACE_SEIZE`. Waits for a [`BRIEF_TRACER`].
+pub(crate) fn seize(tid: i32, options: i32) -> io::Result<()> {
     const LIMIT: Duration = Duration::from_secs(5);
     const PAUSE: Duration = Duration::from_micros(20);
     /// Refusals after which no tracer was found: it may just have detached.
@@ -298,7 +321,7 @@ fn seize(tid: i32, options: i32) -> io::Result<()> {
         let status = procfs::status(tid).ok().filter(|status| !matches!(status.state, 'Z' | 'X') && begun.elapsed() < LIMIT);
         match status.map(|status| status.tracer) {
             Some(0) if unexplained < MAX_UNEXPLAINED => unexplained += 1,
-            Some(tracer) if procfs::text(tracer, "comm").is_ok_and(|name| name.trim_end() == BRIEF_TRACER) => std::thread::sleep(PAUSE),
+            Some(tracer @ 1..) if is_brief_tracer(tracer) => std::thread::sleep(PAUSE.max(begun.elapsed() / 8)),
             _ => return Err(error),
         }
     }
@@ -349,7 +372,7 @@ pub(crate) fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
 
 /// Keeps all threads of `pid` stopped while `meanwhile` runs. If this process is killed in that time, the other one continues unharmed.
 pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) -> Result<(), VisitError> {
-    as_tracer(pid, "pause", || leave_after(arrive(pid, Threads::All, limit, || ())?, meanwhile))
+    as_tracer(pid, || leave_after(arrive(pid, Threads::All, limit, || ())?, meanwhile))
 }
 
 fn arrive(pid: i32, threads: Threads, limit: Duration, unblock: impl FnOnce()) -> Result<Stopped, VisitError> {

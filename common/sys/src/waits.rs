@@ -136,7 +136,7 @@ pub fn name_restarted(pid: i32, limit: Duration, original: impl Fn(i32) -> Optio
 
 fn for_each_thread(pid: i32, limit: Duration, change: impl Fn(i32) -> io::Result<()> + Sync) -> Result<(), VisitError> {
     let deadline = Instant::now() + limit;
-    as_tracer(pid, "waits", || {
+    as_tracer(pid, || {
         let mut threads = Vec::new();
         seize_others(pid, &mut threads)?;
         for tid in threads {

@@ -130,6 +130,14 @@ pub enum CheckpointError {
         /// What is wrong with it.
         what: String,
     },
+    /// The process had written more than its files hold now.
+    #[error("output that was written before the checkpoint in {} is missing from {files}. Put it back, or add --force", dir.display())]
+    OutputLost {
+        /// The folder.
+        dir: PathBuf,
+        /// The files, with their saved sizes.
+        files: String,
+    },
     /// A later version has written it.
     #[error("the checkpoint in {} has format version {version}; this program reads only version {VERSION}", dir.display())]
     Version {

@@ -1,13 +1,61 @@
 //! What has happened on a node: its `mosixd` records it, and `mosixctl events` shows it.
 //!
 //! On the disk and in answers an event is one JSON object. Kinds and fields of a later version are ignored.
+//!
+//! A text can name the files of a process. So it is for that process's user and root, unless it is known to be public: see [`Event::shown_to`].
 
 use serde::{Deserialize, Serialize};
 
 use crate::control::Stance;
+use crate::words::GUEST_INSTEAD;
 
 /// [`Move::why`] of a job of a burst.
 pub const PLACED: &str = "placed at its start";
+
+/// The rules whose decisions name only nodes, commands and figures.
+const PUBLIC_RULES: [&str; 18] = [
+    "admit",
+    "balance",
+    "burst",
+    "evict",
+    "gain",
+    "lender",
+    "link",
+    "memory",
+    "none",
+    "observed",
+    "owner",
+    "pager",
+    "rotate",
+    "share",
+    "swap",
+    "swap_back",
+    "together",
+    "usher",
+];
+/// Replaces a private text.
+const HIDDEN: &str = "only its user and root can see why";
+
+/// Who reads events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reader {
+    /// This user.
+    User(u32),
+    /// Any user of the node.
+    Anybody,
+}
+
+impl Reader {
+    /// Whether the paths, arguments and errors of this user's processes may be shown. `None`: the user is unknown.
+    pub fn may_see(self, owner: Option<u32>) -> bool {
+        matches!(self, Self::User(uid) if uid == 0 || Some(uid) == owner)
+    }
+
+    /// The same for a decision by this rule.
+    pub fn may_see_decision(self, rule: &str, owner: Option<u32>) -> bool {
+        self.may_see(owner) || PUBLIC_RULES.contains(&rule)
+    }
+}
 
 /// Something that happened on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -90,6 +138,9 @@ pub enum What {
         /// Process of this home that it was about.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pid: Option<i32>,
+        /// The user of the process or job that it was about.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        uid: Option<u32>,
         /// In words.
         text: String,
         /// Decisions by the same rule that were not recorded since the last one, because they were too many.
@@ -134,6 +185,9 @@ pub struct Move {
     /// Reason, if this node knows it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
+    /// All users may read `why`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_why_public: bool,
 }
 
 /// Selects events.
@@ -166,6 +220,27 @@ impl Query {
 }
 
 impl Event {
+    /// The part of it that `reader` may see, if there is any.
+    #[must_use]
+    pub fn shown_to(mut self, reader: Reader) -> Option<Self> {
+        match &mut self.what {
+            What::Decision { rule, uid, .. } if reader.may_see_decision(rule, *uid) => {}
+            What::Decision { rule, text, .. } if rule == "lost" => HIDDEN.clone_into(text),
+            What::Decision { .. } => return None,
+            What::MoveFailed { of, error } if !reader.may_see(Some(of.uid)) => {
+                *error = format!("{}{HIDDEN}", if error.starts_with(GUEST_INSTEAD) { GUEST_INSTEAD } else { "" });
+            }
+            _ => {}
+        }
+        if let What::MoveBegan(of) | What::Arrived(of) | What::Left(of) | What::Moved { of, .. } | What::MoveFailed { of, .. } =
+            &mut self.what
+            && !(of.is_why_public || of.why == PLACED || reader.may_see(Some(of.uid)))
+        {
+            of.why.clear();
+        }
+        Some(self)
+    }
+
     /// The move that it is about.
     pub fn movement(&self) -> Option<&Move> {
         match &self.what {
@@ -256,8 +331,27 @@ mod tests {
     }
 
     #[test]
+    fn texts_are_for_the_user_and_root_unless_they_are_known_to_be_public() {
+        let of = Move { uid: 1000, why: "open(2) of /secret".into(), ..Move::default() };
+        let decision = |rule: &str, uid| What::Decision { rule: rule.into(), pid: Some(7), uid, text: "/secret".into(), more: 0 };
+        let readers = [Reader::User(0), Reader::User(1000), Reader::User(1001), Reader::Anybody];
+        for (what, expected) in [
+            (What::Left(of.clone()), [true, true, false, false]),
+            (What::Left(Move { is_why_public: true, ..of.clone() }), [true; 4]),
+            (What::MoveFailed { of: Move { why: String::new(), ..of }, error: "/secret".into() }, [true, true, false, false]),
+            (decision("recall", Some(1000)), [true, true, false, false]),
+            (decision("lost", Some(1000)), [true, true, false, false]),
+            (decision("a later rule", None), [true, false, false, false]),
+            (decision("admit", None), [true; 4]),
+        ] {
+            let event = Event { what, ..moved() };
+            assert_eq!(readers.map(|reader| format!("{:?}", event.clone().shown_to(reader)).contains("secret")), expected, "{event:?}");
+        }
+    }
+
+    #[test]
     fn details_are_shown_on_request_and_of_one_process() {
-        let what = What::Decision { rule: "stays".into(), pid: Some(7), text: "it is young".into(), more: 0 };
+        let what = What::Decision { rule: "stays".into(), pid: Some(7), uid: None, text: "it is young".into(), more: 0 };
         let event = Event { what, ..moved() };
         assert!(!Query::default().selects(&event));
         assert!(Query { details: true, ..Query::default() }.selects(&event));

@@ -179,6 +179,9 @@ pub struct JobRow {
     pub uid: u32,
     /// Command line, shortened.
     pub command: String,
+    /// The name of its first program, which all users may see. Empty if it is unknown.
+    #[serde(default)]
+    pub program: String,
     /// The node that keeps it.
     pub home: String,
     /// The node on which its first process runs.

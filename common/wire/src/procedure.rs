@@ -55,6 +55,15 @@ impl Procedure for OrderedStance {
     type Output = crate::control::Stance;
 }
 
+/// Freezes the guests before the node sleeps (root). The next order of a stance thaws them, as soon as their homes have been heard.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct FreezeGuests;
+
+impl Procedure for FreezeGuests {
+    const NAME: &'static str = "freeze_guests";
+    type Output = ();
+}
+
 /// Replaces the node's TLS key, and revokes its older ones (root, on that node).
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -58,6 +58,7 @@ pub fn pack(path: &Path) -> io::Result<PathBuf> {
     let (packed, unfinished) = (path.with_extension(PACKED), path.with_extension("tmp"));
     let write = || -> io::Result<()> {
         zstd::stream::copy_encode(File::open(path)?, File::create(&unfinished)?, LEVEL)?;
+        std::fs::set_permissions(&unfinished, path.metadata()?.permissions())?;
         std::fs::rename(&unfinished, &packed)
     };
     write().inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;

@@ -46,7 +46,7 @@ pub fn sentence(event: &Event) -> String {
         What::Arrived(of) => format!("{} came from {}", guest(of), of.from),
         What::Left(of) if of.to == of.home => format!("{} went home{}", guest(of), because(of)),
         What::Left(of) => format!("{} moved to {}{}", guest(of), of.to, because(of)),
-        What::Decision { pid, rule, text, more } => {
+        What::Decision { pid, rule, text, more, .. } => {
             let who = match pid {
                 Some(pid) if rule == "lost" => format!("process {pid} is lost: "),
                 Some(pid) => format!("process {pid}: "),
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(said(What::Arrived(of.clone())), "bu?rn (7 of a) came from a");
         assert_eq!(said(What::Left(Move { from: "b".into(), to: "a".into(), why: String::new(), ..of })), "bu?rn (7 of a) went home");
         assert_eq!(said(What::Node { name: "c".into(), state: "silent".into() }), "c has stopped responding");
-        let decision = What::Decision { rule: "stays".into(), pid: Some(9), text: "it is young".into(), more: 2 };
+        let decision = What::Decision { rule: "stays".into(), pid: Some(9), uid: None, text: "it is young".into(), more: 2 };
         assert_eq!(said(decision), "process 9: it is young (and 2 similar earlier)");
     }
 }

@@ -290,6 +290,9 @@ pub fn main() -> ExitCode {
         mosix_keeper::run_task();
         return ExitCode::SUCCESS;
     }
+    while std::env::args_os().skip(1).eq([mosix_keeper::IDLE_ARGUMENT]) {
+        std::thread::park();
+    }
     // Does not return if a shell asks for completions.
     clap_complete::CompleteEnv::with_factory(command).var(complete::VARIABLE).complete();
     let matches = command().get_matches_from(jobs::signal::spell_out(std::env::args_os().collect()));

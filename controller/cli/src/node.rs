@@ -126,8 +126,16 @@ impl Drain<'_> {
             return self.output.print(&serde_json::json!({ "suspended": false }), || "this node is as before `node suspend`\n".to_owned());
         }
         let mut at_risk = crate::suspend::begin(self.client, self.output)?;
-        at_risk.extend(self.await_guests()?.iter().map(title));
-        ensure!(at_risk.is_empty(), "sleeping would kill {}; `mosixctl node wake` opens the node again", at_risk.join("; "));
+        let guests = self.await_guests()?;
+        if !guests.is_empty() {
+            self.client.invoke(None, &mosix_wire::procedure::FreezeGuests)?;
+        }
+        at_risk.extend(guests.iter().map(title));
+        ensure!(
+            at_risk.is_empty(),
+            "sleeping would kill {}; `mosixctl node wake` opens the node again, and thaws its guests",
+            at_risk.join("; ")
+        );
         self.output
             .print(&serde_json::json!({ "suspended": true }), || "this node can sleep; afterwards run `mosixctl node wake`\n".to_owned())
     }

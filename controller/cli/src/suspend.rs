@@ -1,6 +1,8 @@
 //! `mosixctl node suspend` and `wake`. A moved process dies if its holder or its home sleeps beyond the lease.
 
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
@@ -28,7 +30,9 @@ fn file(client: &Client) -> PathBuf {
 pub(crate) fn begin(client: &Client, output: Output) -> Result<Vec<String>> {
     end(client)?;
     let store = |undo: &Undo| {
-        std::fs::write(file(client), serde_json::to_vec(undo)?).with_context(|| format!("cannot write {}", file(client).display()))
+        let (text, opened) =
+            (serde_json::to_vec(undo)?, File::options().write(true).create(true).truncate(true).mode(0o600).open(file(client)));
+        opened.and_then(|mut opened| opened.write_all(&text)).with_context(|| format!("cannot write {}", file(client).display()))
     };
     let mut undo = Undo { stance: client.invoke(None, &OrderedStance::default())?, rule: None };
     client.ask(&Request::Stance { stance: Stance::Evict })?;

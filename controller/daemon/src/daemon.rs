@@ -19,6 +19,7 @@ use crate::pairs::Pairs;
 use crate::recorder::Recorder;
 use crate::rules::Rules;
 use crate::shims::Shims;
+use crate::sleep::Sleep;
 use crate::usage::Usage;
 
 /// All parts.
@@ -42,6 +43,7 @@ pub(crate) struct Daemon {
     pub(crate) usage: Rc<Usage>,
     pub(crate) lending: Lending,
     pub(crate) homes: Homes,
+    pub(crate) sleep: Rc<Sleep>,
 }
 
 impl Daemon {
@@ -55,7 +57,9 @@ impl Daemon {
         );
         let rules = Rc::new(Rules::open(&scheduler, &shims, &recorder, orders.stance));
         let checkpoints = Rc::new(Checkpoints::open(&scheduler, &shims));
+        let sleep = Rc::new(Sleep::new(&node.config, &shims));
         Ok(Self {
+            sleep,
             jobs: Rc::new(Jobs::new(&scheduler, &shims, &rules, &checkpoints, &recorder)),
             rules,
             checkpoints,

@@ -2,17 +2,16 @@
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use httparse::{EMPTY_HEADER, Status};
+use mosix_protocol::lobby::Lobby;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 
-/// Clients at a time; more wait.
-const MAX_CLIENTS: usize = 8;
+/// Maximum number of clients. A further one ends the oldest.
+const MAX_CLIENTS: usize = 256;
 /// For a client to ask and to read.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Longest request. A browser also sends the cookies of other servers on this machine.
@@ -61,19 +60,18 @@ pub(crate) async fn listen<A: Future<Output = Response>>(
     listener: &TcpListener,
     answer: impl Fn(Request) -> A + Clone + 'static,
 ) -> Result<()> {
-    let clients = Arc::new(Semaphore::new(MAX_CLIENTS));
+    let mut clients = Lobby::new(MAX_CLIENTS);
     loop {
-        let permit = clients.clone().acquire_owned().await?;
         let Ok((stream, _)) = listener.accept().await else {
             // Out of descriptors, perhaps.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         let answer = answer.clone();
-        tokio::task::spawn_local(async move {
+        clients.spawn(async move |ticket| {
             // A client that goes away is nobody's problem.
             let _ = tokio::time::timeout(PATIENCE, converse(stream, answer)).await;
-            drop(permit);
+            drop(ticket);
         });
     }
 }

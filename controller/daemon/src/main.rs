@@ -47,12 +47,14 @@ mod rules;
 mod service;
 mod services;
 mod shims;
+mod sleep;
 mod state_file;
 mod stopping;
 mod sys;
 mod take_over;
 mod usage;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
@@ -65,6 +67,7 @@ use link::Link;
 use mosix_config::{Config, Trusted};
 use mosix_criu::{Criu, OLDEST};
 use mosix_scheduler::Node;
+use mosix_sys::modes;
 use mosix_wire::cluster::Identity;
 use mosix_wire::events::What;
 use older::OldDaemons;
@@ -85,6 +88,7 @@ const OLDER_STAYS: &str = "the previous daemon keeps running, with its program a
 
 fn main() -> ExitCode {
     mosix_sys::allocator::keep_memory_small();
+    modes::keep_files_private();
     match start(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -126,7 +130,10 @@ fn start(args: &Arguments) -> Result<()> {
         return check(args, &config, &identity);
     }
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+    prepare_directories(&config)?;
+    if let Err(error) = mosix_sys::descriptors::raise_limit() {
+        tracing::warn!("cannot raise the limit of open files, which limits the number of clients: {error}");
+    }
     if let Err(error) = mosix_attributes::oom::protect_self() {
         tracing::debug!("the OOM killer does not spare mosixd and its shims: {error}");
     }
@@ -135,6 +142,15 @@ fn start(args: &Arguments) -> Result<()> {
     let result = runtime.block_on(run(config, identity, args.client));
     runtime.shutdown_timeout(THREADS_END);
     result
+}
+
+/// Creates `state_dir`, through which users reach the control socket. Closes the files that earlier releases have left open to them.
+fn prepare_directories(config: &Config) -> Result<()> {
+    modes::create_public_dirs(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+    let transient = ["numbers.lock", "software-names"].map(|name| config.state_dir.join(name));
+    let lasting = ["events", "checkpoints.json"].map(|name| service::folder(config).join(name));
+    let close = |path: &PathBuf| modes::make_private(path).with_context(|| format!("cannot change the mode of {}", path.display()));
+    transient.iter().chain(&lasting).try_for_each(close)
 }
 
 /// All that can be found out without running.
@@ -176,6 +192,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     spawn_local(membership::watch(daemon.membership.clone()));
     spawn_local(control::serve(daemon.clone(), control));
     spawn_local(jobs::upkeep::run(daemon.jobs.clone()));
+    daemon.sleep.wake();
     service::is_up();
     daemon.recorder.note(What::Started { version: mosix_wire::release!().to_owned() });
     let replaced = daemon.clone();

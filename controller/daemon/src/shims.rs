@@ -38,6 +38,8 @@ pub(crate) struct Shim {
     pub(crate) ready: watch::Sender<bool>,
     /// It is for a session, and about to end.
     is_leaving: Cell<bool>,
+    /// The user whose processes a session's shim has got from this daemon.
+    user: Cell<Option<u32>>,
     /// What it is moving away, by policy key.
     pub(crate) departing: RefCell<BTreeMap<u64, Departure>>,
     /// Guests that it may take, by the number of their home and that of the request.
@@ -53,6 +55,7 @@ impl Shim {
             orders,
             ready: watch::Sender::new(false),
             is_leaving: Cell::default(),
+            user: Cell::default(),
             departing: RefCell::default(),
             expected: RefCell::default(),
         }
@@ -113,6 +116,7 @@ pub(crate) struct Shims {
     guests: RefCell<Table<u64, Guest>>,
     migrations: RefCell<BTreeMap<u64, PendingMove>>,
     examinations: RefCell<BTreeMap<u64, Question<Vec<Check>>>>,
+    confirmations: RefCell<BTreeMap<u64, Question<()>>>,
     checkpoints: RefCell<BTreeMap<u64, Question<Result<Checkpoint, MoveError>>>>,
     session_starts: RefCell<BTreeMap<u64, Question<Option<Rc<Shim>>>>>,
     /// Sessions whose shims are being started, and what tells that one is up, or has failed.
@@ -203,6 +207,7 @@ impl Shims {
             guests: RefCell::default(),
             migrations: RefCell::default(),
             examinations: RefCell::default(),
+            confirmations: RefCell::default(),
             checkpoints: RefCell::default(),
             session_starts: RefCell::default(),
             starting: RefCell::default(),
@@ -288,6 +293,21 @@ impl Shims {
         answer.await.unwrap_or_default()
     }
 
+    /// Returns when each guest's home has been heard again, or the guest is gone.
+    pub(crate) async fn confirm_guests(&self) {
+        let ask = |shim: &Rc<Shim>| {
+            let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
+            self.confirmations.borrow_mut().insert(id, (reply, shim.clone()));
+            shim.tell(ToShim::Confirm { id });
+            answer
+        };
+        let answers: Vec<_> = self.all.borrow().iter().map(ask).collect();
+        for answer in answers {
+            // A shim that has ended has no guests.
+            let _ = answer.await;
+        }
+    }
+
     /// Has its home take a guest back.
     pub(crate) fn evict(&self, group: u64, why: &str) {
         self.tell_shim_of(group, ToShim::Evict { group: Some(group), why: why.to_owned() });
@@ -317,6 +337,7 @@ impl Shims {
         // Whoever waits for an answer learns it by that.
         self.migrations.borrow_mut().retain(|_, migration| !Rc::ptr_eq(&migration.shim, shim));
         self.examinations.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
+        self.confirmations.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
         self.session_starts.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
         self.checkpoints.borrow_mut().retain(|_, (_, asked)| !Rc::ptr_eq(asked, shim));
         (self.processes.borrow_mut().remove_all(shim), self.guests.borrow_mut().remove_all(shim))
@@ -366,6 +387,13 @@ impl Shims {
     pub(crate) fn answer_migration(&self, id: u64, result: Result<Moved, MoveError>) {
         if let Some(migration) = self.migrations.borrow_mut().remove(&id) {
             let _ = migration.reply.send(result);
+        }
+    }
+
+    /// Answers [`Self::confirm_guests`].
+    pub(crate) fn answer_confirmation(&self, id: u64) {
+        if let Some((asked, _)) = self.confirmations.borrow_mut().remove(&id) {
+            let _ = asked.send(());
         }
     }
 

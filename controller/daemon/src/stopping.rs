@@ -8,6 +8,7 @@ use mosix_scheduler::migrator::memory_of;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::daemon::Daemon;
+use crate::jobs::shutdown;
 use crate::link::Link;
 use crate::{link, service};
 
@@ -67,9 +68,11 @@ fn patience(expected_s: f64, least: Duration) -> Duration {
 
 /// Ends what is to end. The next signal ends it all at once.
 pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut Stops) {
-    if what == Stop::Daemon && service::is_one() && !service::is_shutdown().await {
+    let is_shutdown = service::is_one() && service::is_shutdown().await;
+    if what == Stop::Daemon && service::is_one() && !is_shutdown {
         return tracing::info!("mosixd stopped; mosix-shim keeps serving moved processes until mosixd is started again");
     }
+    daemon.sleep.wake();
     let least = Duration::from_millis(daemon.node.config.timing.stop_ms);
     let sizes: Vec<u64> = {
         let guests = daemon.shims.guests();
@@ -77,7 +80,7 @@ pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut S
         foreign.map(memory_of).collect()
     };
     let for_guests = patience(sizes.iter().map(|bytes| daemon.scheduler.whole_move_s(*bytes)).sum(), least);
-    service::extend_timeout(for_guests + LAST_WORDS + SLACK);
+    service::extend_timeout(for_guests.max(shutdown::STOP_TIMEOUT) + LAST_WORDS + SLACK);
     let own = daemon.shims.processes().len();
     if !sizes.is_empty() || own > 0 {
         let (guests, mib, seconds) = (sizes.len(), sizes.iter().sum::<u64>() >> 20, for_guests.as_secs());
@@ -87,8 +90,13 @@ pub(crate) async fn stop(link: &Link, daemon: &Daemon, what: Stop, stops: &mut S
             least.as_secs()
         );
     }
+    let stop_jobs = async {
+        if is_shutdown {
+            shutdown::stop_running(&daemon.jobs).await;
+        }
+    };
     tokio::select! {
-        () = link::stop_all(link, for_guests) => {}
+        _ = async { tokio::join!(stop_jobs, link::stop_all(link, for_guests), shutdown::forget_deleted(&daemon.jobs)) } => {}
         () = async {
             stops.again().await;
             link::stop_all(link, Duration::ZERO).await;

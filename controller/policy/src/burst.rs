@@ -15,9 +15,11 @@ const SET_UP_WORK_S: f64 = 0.8;
 pub const SERVED_CALL_WORK_S: f64 = 100e-6;
 /// Pause between two rounds of decisions. It bounds the wake-ups that a loop of short programs causes.
 pub const TICK_S: f64 = 0.015;
-/// A job waits at most this long for a verdict on its siblings, which may be waiting for it.
-pub const MAX_WAIT_S: f64 = 2.0;
-/// A job also waits this long for its turn to leave.
+/// A job sleeps until this age at most, unless it is leaving. With the next round and its release, it starts within 0.25 s.
+pub const MAX_SLEEP_S: f64 = 0.2;
+/// A job is left to balancing if there is no verdict on its siblings at this age.
+const MAX_UNKNOWN_S: f64 = 2.0;
+/// With a verdict, it keeps its turn to leave for this much longer.
 const MAX_QUEUE_S: f64 = 8.0;
 /// The part of that work, and of serving files, that home does.
 const HOME_SHARE: f64 = 0.4;
@@ -202,7 +204,7 @@ pub struct Waiting<'a> {
     pub age_s: f64,
     /// Number of waiting jobs, including this one.
     pub queue: u16,
-    /// Siblings are leaving or have left. They need the CPUs of home for their files, and their nodes may soon have room again.
+    /// Siblings are on other nodes, and others have been seen to end. So a place there becomes free after the work of the forecast.
     pub is_spread: bool,
 }
 
@@ -222,8 +224,17 @@ pub enum Dispatch {
     Run,
     /// It sleeps. That wastes nothing, because all CPUs of home are taken.
     Wait,
+    /// It has slept for long enough, and runs at home until its turn comes.
+    Defer,
     /// It moves to this node.
     Leave(NodeId),
+}
+
+impl Dispatch {
+    /// For a job of this age whose turn has not come.
+    pub fn later(age_s: f64) -> Self {
+        if age_s < MAX_SLEEP_S { Self::Wait } else { Self::Defer }
+    }
 }
 
 /// See [`dispatch_for`], with [`Way::Moved`].
@@ -235,8 +246,8 @@ pub fn dispatch(params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[T
 pub fn dispatch_for(way: Way, params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[Target]) -> Dispatch {
     let (usage, kappa, limit_s) = match job.forecast {
         Forecast::Stays => return Dispatch::Run,
-        Forecast::Unknown => (Usage::default(), job.kappa, MAX_WAIT_S),
-        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s(way) / usage.work_s, MAX_WAIT_S + MAX_QUEUE_S),
+        Forecast::Unknown => (Usage::default(), job.kappa, MAX_UNKNOWN_S),
+        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s(way) / usage.work_s, MAX_UNKNOWN_S + MAX_QUEUE_S),
     };
     if home.has_free_cpu() || job.age_s >= limit_s {
         return Dispatch::Run;
@@ -248,10 +259,12 @@ pub fn dispatch_for(way: Way, params: &Params, job: &Waiting<'_>, home: &Figures
         let (there, fits) = (time(&after, kappa), after.memory_within(params.memory_limit) && job.affinity.allows(after.node));
         (fits && there < at_home - params.margin).then_some((there, target))
     });
+    let work_per_s: f64 = targets.iter().map(|target| &target.figures).chain([home]).map(|node| node.speed * f64::from(node.cpus)).sum();
+    let is_place_near = job.is_spread && usage.work_s > 0.0 && job.age_s + usage.work_s / work_per_s < MAX_SLEEP_S;
     match better.min_by(|(a, one), (b, other)| a.total_cmp(b).then(one.is_busy.cmp(&other.is_busy))) {
-        None if job.is_spread => Dispatch::Wait,
+        None if is_place_near => Dispatch::Wait,
         None => Dispatch::Run,
-        Some((_, best)) if best.is_busy || job.forecast == Forecast::Unknown => Dispatch::Wait,
+        Some((_, best)) if best.is_busy || job.forecast == Forecast::Unknown => Dispatch::later(job.age_s),
         Some((_, best)) => Dispatch::Leave(best.figures.node),
     }
 }
@@ -347,11 +360,22 @@ mod tests {
     }
 
     #[test]
+    fn a_job_waits_for_a_place_only_if_a_sibling_is_about_to_end() {
+        let (any, full) = (Affinity::default(), [Target { figures: node(1, 9), is_busy: false }]);
+        let decide = |work_s, age_s| {
+            let waiting = Waiting { forecast: Forecast::Gains(Usage { work_s, ..LONG }), is_spread: true, age_s, ..job(&any) };
+            dispatch(&Params::default(), &waiting, &node(0, 1), &full)
+        };
+        assert_eq!([decide(0.1, 0.0), decide(0.1, 0.16), decide(2.0, 0.0)], [Dispatch::Wait, Dispatch::Run, Dispatch::Run]);
+    }
+
+    #[test]
     fn a_job_waits_only_briefly_and_only_while_home_is_busy() {
         let any = Affinity::default();
         let unknown = Waiting { forecast: Forecast::Unknown, ..job(&any) };
         assert_eq!(on_busy_home(unknown), Dispatch::Wait);
-        assert_eq!(on_busy_home(Waiting { age_s: MAX_WAIT_S, ..unknown }), Dispatch::Run);
+        assert_eq!(on_busy_home(Waiting { age_s: MAX_SLEEP_S, ..unknown }), Dispatch::Defer);
+        assert_eq!(on_busy_home(Waiting { age_s: MAX_UNKNOWN_S, ..unknown }), Dispatch::Run);
         assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 1), &[]), Dispatch::Run, "no node could take it");
         assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 0), &[Target { figures: node(1, 0), is_busy: false }]), Dispatch::Run);
     }

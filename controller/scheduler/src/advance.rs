@@ -101,8 +101,9 @@ mod tests {
     }
 
     impl Recorder for Empty {
-        fn decided(&self, _: &str, _: Option<i32>, _: &str) {}
+        fn decided(&self, _: &str, _: Option<i32>, _: Option<u32>, _: &str) {}
         fn because(&self, _: u64, _: String) {}
+        fn privately_because(&self, _: u64, _: String) {}
     }
 
     /// An idle node with one CPU.

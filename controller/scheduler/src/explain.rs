@@ -9,6 +9,7 @@ use mosix_eligibility::judging::{ignore_tracers_of_moves, leave_out_stubs};
 use mosix_eligibility::site;
 use mosix_policy::{Balancing, Candidate, Conclusion, Features, Ineligible, NodeId, Outcome, Stance};
 use mosix_wire::control::{DecisionRow, Explained};
+use mosix_wire::events::Reader;
 use mosix_wire::format::natural;
 
 use super::balance::{self, moves_with, why_not_candidate};
@@ -23,7 +24,7 @@ const MAX_SHOWN: usize = 20;
 ///
 /// # Errors
 /// The process is a guest on this node, or it or this daemon cannot be inspected.
-pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Result<Explained> {
+pub async fn explain(scheduler: &Scheduler, pid: i32, reader: Reader, with_cases: bool) -> Result<Explained> {
     let away = scheduler.migrator.processes().get(&pid).filter(|process| process.has_left(scheduler.node.id())).cloned();
     let mut unfit =
         unfit(scheduler, if away.is_some() { needs_of(scheduler, pid) } else { baselines::needs_now(scheduler, pid, None).await });
@@ -65,7 +66,9 @@ pub async fn explain(scheduler: &Scheduler, pid: i32, with_cases: bool) -> Resul
     // Decisions about this node as a whole do not concern a process that is away.
     let is_here = explained.node == scheduler.node.identity.name();
     let mine = decisions.iter().filter(|decision| decision.key.map_or(is_here, |key| [pid as u64, top as u64].contains(&key)));
+    // Another user's process may have had this PID.
     let mut rows: Vec<DecisionRow> = mine
+        .filter(|decision| reader.may_see_decision(&decision.rule, decision.uid))
         .map(|decision| DecisionRow {
             ago_s: decision.at.elapsed().as_secs_f64(),
             rule: decision.rule.clone(),

@@ -86,7 +86,7 @@ pub(crate) fn heard(scheduler: &Scheduler, pid: i32) {
         gain.note(work_s, time_per_work(&scheduler.figures().with_more(gain.cpus, 0), 0.0), Instant::now());
     }
     if work_s.is_none() || gain.left_s <= 0.0 && gain.took_s >= MIN_MEASURED_S {
-        scheduler.recorder.decided("gain", Some(pid), &gain.in_words());
+        scheduler.recorder.decided("gain", Some(pid), None, &gain.in_words());
         gains.remove(&pid);
     }
 }

@@ -283,6 +283,8 @@ pub(crate) struct Decision {
     pub(crate) rule: String,
     /// Policy key of the process concerned; `None` for a decision about the node, such as "nothing to do".
     pub(crate) key: Option<u64>,
+    /// The user of its process or job.
+    pub(crate) uid: Option<u32>,
     pub(crate) text: String,
 }
 

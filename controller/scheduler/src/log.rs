@@ -13,11 +13,14 @@ const MAX_FREEZES: usize = 1000;
 
 /// Receives decisions for the event log (`mosixctl events`).
 pub trait Recorder {
-    /// Records a rule's decision about a process, or about the node.
-    fn decided(&self, rule: &str, pid: Option<i32>, text: &str);
+    /// Records a rule's decision about a process or job of user `uid`, or about the node.
+    fn decided(&self, rule: &str, pid: Option<i32>, uid: Option<u32>, text: &str);
 
-    /// Gives the reason for the move that is about to begin with this admission request.
+    /// Gives the reason for the move that is about to begin with this admission request. All users can read it.
     fn because(&self, request: u64, why: String);
+
+    /// The same for a reason that may name a file.
+    fn privately_because(&self, request: u64, why: String);
 }
 
 impl Scheduler {
@@ -28,9 +31,21 @@ impl Scheduler {
 
     /// Remembers a decision for `explain` and `events`.
     pub fn remember(&self, rule: &str, key: Option<u64>, text: String) {
+        self.remember_for(key.and_then(|key| self.user_of(key)), rule, key, text);
+    }
+
+    /// The user of the process or guest with this policy key.
+    fn user_of(&self, key: u64) -> Option<u32> {
+        let pid = self.migrator.guests().get(&key).map_or(i32::try_from(key).ok(), |guest| guest.outer_pid)?;
+        let moved = self.migrator.processes().get(&pid).map(|process| process.uid);
+        moved.or_else(|| crate::process::uid(pid))
+    }
+
+    /// The same with the user who may read it, for a job, or for a process that has ended.
+    pub fn remember_for(&self, uid: Option<u32>, rule: &str, key: Option<u64>, text: String) {
         // Processes of guests also have their local pid as policy key, but the event log must not show it.
         let is_guest = |pid: i32| self.measured.sample.borrow().processes.iter().any(|process| process.nested && process.pid as i32 == pid);
-        self.recorder.decided(rule, key.and_then(|key| i32::try_from(key).ok()).filter(|pid| !is_guest(*pid)), &text);
+        self.recorder.decided(rule, key.and_then(|key| i32::try_from(key).ok()).filter(|pid| !is_guest(*pid)), uid, &text);
         if rule == "lost" {
             self.log.stats.borrow_mut().lost += 1;
             self.log.last_loss.set(Some(Instant::now()));
@@ -43,7 +58,7 @@ impl Scheduler {
         if decisions.len() >= MAX_DECISIONS {
             decisions.pop_front();
         }
-        decisions.push_back(Decision { at: Instant::now(), rule: rule.to_owned(), key, text });
+        decisions.push_back(Decision { at: Instant::now(), rule: rule.to_owned(), key, uid, text });
     }
 }
 

@@ -108,7 +108,7 @@ impl Recalls {
 
 /// Handles a shim's report that the group of this process is recalled by `call`, in the move with this admission request.
 pub(crate) fn heard(scheduler: &Scheduler, pid: i32, request: u64, call: String, stay: Stay) {
-    scheduler.recorder.because(request, format!("{call} must run on the home node"));
+    scheduler.recorder.privately_because(request, format!("{call} must run on the home node"));
     scheduler.remember("recall", Some(pid as u64), format!("comes home for {call}, which cannot run on another node"));
     let Some(process) = scheduler.migrator.processes().get(&pid).cloned() else { return };
     // A process that was placed or forked away has not moved yet. The way home is assumed to take as long as the way there.

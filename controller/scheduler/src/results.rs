@@ -446,13 +446,9 @@ mod tests {
 
     #[test]
     fn description_names_what_the_process_waits_for() {
-        let mut trial = trial();
-        let conditions = |s| Conditions {
-            home: figures(HOME, 2),
-            there: figures(NodeId(2), 1),
-            trip_s: 1e-3,
-            now: Instant::now() + Duration::from_secs(s),
-        };
+        let (mut trial, start) = (trial(), Instant::now());
+        let conditions =
+            |s| Conditions { home: figures(HOME, 2), there: figures(NodeId(2), 1), trip_s: 1e-3, now: start + Duration::from_secs(s) };
         let first = process(0.0, 0, 1);
         for second in 0..3 {
             let reported = Process { work_s: 0.1 * second as f64, calls: 500 * second, ..first.clone() };

@@ -153,7 +153,7 @@ impl Shells for Proc {
     fn reaped_ticks(&self, pid: u32) -> Option<[u64; 2]> {
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
         let is_shell = SHELLS.iter().any(|name| program.ends_with(name));
-        let stat = (is_shell && has_script(&std::fs::read(format!("/proc/{pid}/cmdline")).ok()?)).then(|| Stat::read(pid).ok())??;
+        let stat = (is_shell && has_script(&mosix_sys::procfs::memory_bytes(pid, "cmdline").ok()?)).then(|| Stat::read(pid).ok())??;
         Some([stat.child_user_ticks()?, stat.child_system_ticks()?])
     }
 

@@ -49,7 +49,7 @@ impl Trainings {
 }
 
 pub(crate) fn is_fork_server(pid: u32) -> bool {
-    mosix_sys::procfs::text(pid, "cmdline").is_ok_and(|words| words.contains("from multiprocessing.forkserver import main"))
+    mosix_sys::procfs::memory_text(pid, "cmdline").is_ok_and(|words| words.contains("from multiprocessing.forkserver import main"))
 }
 
 #[cfg(test)]

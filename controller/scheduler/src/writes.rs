@@ -111,13 +111,11 @@ async fn measure_process(scheduler: &Rc<Scheduler>, pid: u32, start_time_ns: u64
     scheduler.measured.writes.borrow_mut().note(pid, start_time_ns, found);
 }
 
-/// Memory figures of a local process, for `explain`. If `now` is set, measures it first.
-pub async fn row(scheduler: &Rc<Scheduler>, pid: i32, now: bool) -> Option<MemoryRow> {
+/// Memory figures of a local process, for `explain`. Measures it first.
+pub async fn row(scheduler: &Rc<Scheduler>, pid: i32) -> Option<MemoryRow> {
     let find = || scheduler.measured.sample.borrow().processes.iter().find(|process| process.pid as i32 == pid).cloned();
     let process = find()?;
-    if now {
-        measure_process(scheduler, process.pid, process.start_time_ns).await;
-    }
+    measure_process(scheduler, process.pid, process.start_time_ns).await;
     let writes = scheduler.measured.writes.borrow();
     let (known, found) = (writes.known(&process)?, writes.of(&process)?);
     Some(MemoryRow {

@@ -61,6 +61,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
+    mosix_sys::modes::use_default_umask();
     if let [flag, state_dir] = &std::env::args_os().skip(1).collect::<Vec<_>>()[..]
         && flag == ENVIRONMENT
     {

@@ -108,6 +108,17 @@ fn credit(pid: i32, Carried { hooks, usage }: &Carried) -> io::Result<()> {
     install(pid, hooks, |table| table.after_move(usage, &restoring))
 }
 
+/// Credits a waiting process with user time, as a move would.
+pub(crate) fn credit_idle(pid: i32, time: std::time::Duration) -> io::Result<()> {
+    let hooks = crate::patch::Libraries::default().plan(pid).and_then(|plan| plan.clocks).ok_or(ErrorKind::Unsupported)?;
+    let mut usage = Usage::at_most(pid, None).ok_or(ErrorKind::NotFound)?;
+    for (_, times) in &mut usage.accounts {
+        times.user_ns += time.as_nanos() as u64;
+        times.total_ns += time.as_nanos() as u64;
+    }
+    credit(pid, &Carried { hooks, usage })
+}
+
 /// The tables of the restored processes, without the threads that execve(2) ends.
 pub(crate) fn tables(images_dir: &Path) -> io::Result<BTreeMap<i32, Table>> {
     let read = |(pid, Carried { hooks, .. })| {

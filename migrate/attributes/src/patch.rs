@@ -47,8 +47,42 @@ fn obstacle_of(pid: i32, libraries: &mut Libraries) -> Option<String> {
     }
 }
 
+/// Patches the CPU clocks of a child that is started for this, and has it read them.
+///
+/// # Errors
+/// The patch cannot be written, or has no effect. `Unsupported`: `/bin/sh` does not use glibc.
+pub fn try_on_child() -> std::io::Result<()> {
+    use std::io::{BufRead, BufReader, Error, Write};
+    use std::process::{Command, Stdio};
+    const CREDIT_MINUTES: u64 = 77;
+    let mut shell = Command::new("/bin/sh");
+    let mut child = shell.args(["-c", "echo; read go; times"]).env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let (pid, pipes) = (child.id().cast_signed(), child.stdin.take().zip(child.stdout.take()));
+    let attempt = || {
+        let (mut input, output) = pipes.ok_or(std::io::ErrorKind::BrokenPipe)?;
+        let mut lines = BufReader::new(output).lines();
+        lines.next().transpose()?;
+        crate::cpu_time::credit_idle(pid, std::time::Duration::from_secs(CREDIT_MINUTES * 60 + 30))?;
+        writeln!(input)?;
+        let times = lines.next().transpose()?.unwrap_or_default();
+        if times.starts_with(&format!("{CREDIT_MINUTES}m")) { Ok(()) } else { Err(Error::other("a patched shell reads its old CPU time")) }
+    };
+    attempt().and(child.wait().map(drop))
+}
+
 /// What cannot be patched in the C library of the calling process, which must be root's.
 #[must_use]
 pub fn missing_in_own_library() -> Option<&'static str> {
     Libraries::default().plan(std::process::id().cast_signed()).map_or(Some("the functions"), |plan| plan.missing())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_patch_works_on_a_child() {
+        if !rustix::process::geteuid().is_root() {
+            return println!("skipped: not root");
+        }
+        super::try_on_child().unwrap();
+    }
 }

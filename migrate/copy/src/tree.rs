@@ -63,6 +63,11 @@ impl Tree {
         Ok(self.scan(|name, _| manifest.entries.contains_key(name))?.is_covered_by(manifest))
     }
 
+    /// Whether a name of the manifest is missing here.
+    pub fn lacks_any_of(&self, manifest: &Manifest) -> bool {
+        manifest.entries.keys().any(|name| self.path(name).symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound))
+    }
+
     /// Whether a file has been here unchanged since this time, in ms since 1970.
     pub fn has_files_from_before(&self, time_ms: u64) -> Result<bool> {
         let scan = self.scan(|_, metadata| metadata.is_dir())?;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mosix_sys::cgroup::Cgroup;
+use mosix_sys::modes;
 use mosix_sys::waits::repeat_waits;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
@@ -37,7 +38,7 @@ impl Freezer {
     /// From mkdir(2).
     pub fn create(dir: impl Into<PathBuf>) -> io::Result<Self> {
         let dir = dir.into();
-        match fs::create_dir_all(&dir) {
+        match modes::create_public_dirs(&dir) {
             Ok(()) => Ok(Self::known(dir)),
             Err(error) => Err(io::Error::new(error.kind(), format!("cannot create the cgroup {}: {error}", dir.display()))),
         }
@@ -49,11 +50,9 @@ impl Freezer {
     /// From mkdir(2).
     pub fn create_child(dir: impl Into<PathBuf>) -> io::Result<Self> {
         let dir = dir.into();
-        match fs::create_dir(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                Err(io::Error::new(error.kind(), format!("cannot create the cgroup {}: {error}", dir.display())))
-            }
-            _ => Ok(Self::known(dir)),
+        match modes::create_public_dir(&dir) {
+            Ok(()) => Ok(Self::known(dir)),
+            Err(error) => Err(io::Error::new(error.kind(), format!("cannot create the cgroup {}: {error}", dir.display()))),
         }
     }
 
@@ -265,7 +264,11 @@ pub fn dump_and_hold(
     let (mut partial, mut restarts) = (PartialCalls::default(), crate::images::restarts::Restarts::among(&freezer.members()));
     let result = criu.dump_with(request, options, deadline, &mut |stage| {
         let done = match stage {
-            Stage::PreDump => beside(Moment::Before).map(|()| restarts.extend(&freezer.members())),
+            Stage::PreDump => beside(Moment::Before).map(|()| {
+                let members = freezer.members();
+                restarts.extend(&members);
+                members.into_iter().for_each(|pid| drop(mosix_sys::visit::lasting_tracer(pid)));
+            }),
             Stage::QueryExtFiles => {
                 since = Instant::now();
                 let enter = |dir: &PathBuf| freezer.members().into_iter().try_for_each(|pid| enter_or_gone(dir, pid));

@@ -131,15 +131,9 @@ fn untrace(member: &mut facts::Facts) {
     member.threads.iter_mut().for_each(|thread| thread.tracer_pid = 0);
 }
 
-/// Forgets the tracers that belong to a move in progress, or have ended, so that an explanation does not take them for a debugger.
+/// Forgets the tracers that belong to a move in progress, for an explanation.
 pub fn ignore_tracers_of_moves(group: &mut Group) {
-    let is_debugger = |tracer: i32| {
-        let program = std::fs::read_link(format!("/proc/{tracer}/exe"));
-        program.is_ok_and(|path| {
-            path.file_name().is_some_and(|name| !["mosix", "criu"].iter().any(|ours| name.to_string_lossy().starts_with(ours)))
-        })
-    };
-    group.members_mut().filter(|member| !member.threads.iter().any(|thread| is_debugger(thread.tracer_pid))).for_each(untrace);
+    group.members_mut().filter(|member| member.threads.iter().all(|it| it.tracer_pid == 0 || it.is_tracer_ours)).for_each(untrace);
 }
 
 /// Judges a process of a guest whose namespaces are those of `init`. Both PIDs are this node's.

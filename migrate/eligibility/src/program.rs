@@ -25,7 +25,7 @@ impl Program {
     #[must_use]
     pub fn of(pid: u32, comm: &str) -> Self {
         let interprets = is_interpreter(comm) || SHELLS.contains(&comm);
-        let arguments = if interprets { std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default() } else { Vec::new() };
+        let arguments = if interprets { procfs::memory_bytes(pid, "cmdline").unwrap_or_default() } else { Vec::new() };
         let script = script_of(&arguments);
         // Many projects have a `main.py`.
         let directory = std::fs::read_link(format!("/proc/{pid}/cwd")).ok().filter(|_| !script.is_empty() && !script.starts_with('/'));

@@ -42,6 +42,7 @@ use mosix_protocol::agent::Tree;
 use mosix_protocol::local::{self, Moment};
 use mosix_protocol::peer::{Inlet, Lease, Offer, PartOrder, Share};
 use mosix_protocol::placement::Placement;
+use mosix_runtime::pulse::{Pulse, boot_time};
 use mosix_runtime::watched::Watched;
 use mosix_runtime::{Node, predecessors};
 use mosix_wire::tls::{PeerName, Stream};
@@ -80,6 +81,17 @@ pub struct Host {
 }
 
 impl Host {
+    /// Returns when each guest has had a heartbeat from its home since this call, or is gone.
+    pub async fn await_heartbeats(&self) {
+        /// A home that has given a guest up may still deliver old heartbeats, followed by the end of the connection.
+        const SETTLING: std::time::Duration = std::time::Duration::from_millis(200);
+        let (start, mut are_heard) = (boot_time(), false);
+        while !are_heard {
+            are_heard = self.guests.borrow().values().all(|guest| guest.pulse.last_heard() > start);
+            tokio::time::sleep(SETTLING).await;
+        }
+    }
+
     /// Creates a host without guests.
     pub fn new(home: Rc<Home>) -> Self {
         let node = home.node.clone();
@@ -168,6 +180,7 @@ pub struct Guest {
     pub info: Rc<Watched<Info>>,
     pub(crate) freezer: Freezer,
     pub(crate) attributes: Arc<Group>,
+    pub(crate) pulse: Pulse,
 }
 
 impl Guest {

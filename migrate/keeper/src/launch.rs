@@ -100,6 +100,12 @@ impl Launch {
         words.join(" ").split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_COMMAND_CHARS).collect()
     }
 
+    /// The name of its program, without the directory.
+    pub fn program(&self) -> String {
+        let path = self.start.words.first().map(|word| Path::new(OsStr::from_bytes(&word.0)));
+        path.and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     /// Whether its last keeper ran before this machine was started.
     pub fn has_rebooted(&self) -> bool {
         self.boot != store::boot()

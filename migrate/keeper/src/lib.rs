@@ -46,6 +46,8 @@ use crate::links::Examination;
 
 /// The only argument with which `mosixctl` runs a [`Task`].
 pub const ARGUMENT: &str = "--keeper-task";
+/// The only argument with which `mosixctl` does nothing until it is killed. It then keeps a login session open.
+pub const IDLE_ARGUMENT: &str = "--keep-session";
 /// Name of a keeper's process.
 pub const NAME: &str = mosix_sys::keeper::NAME;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::{Archive, file_in};
+use crate::archive::{Archive, Saved, file_in};
 use crate::layout::is_volatile;
 use crate::store::{self, Folder, Record};
 use crate::taken::Directory;
@@ -49,14 +49,21 @@ impl Results {
         self.boot != store::boot()
     }
 
-    /// Puts the missing files back, and deletes the archives.
+    fn saved(&self, folder: &Folder, record: &Record) -> impl Iterator<Item = Saved<'_>> {
+        let (dir, owner) = (dir_of(folder), (record.uid, record.gid));
+        self.archives.iter().enumerate().map(move |(index, archive)| Saved { archive, file: file_in(&dir, index), owner, boot: &self.boot })
+    }
+
+    /// Before a shutdown: keeps files that were deleted since the drain from returning. A new archive may take `room` bytes.
+    pub fn forget_deleted(&self, folder: &Folder, record: &Record, room: u64) -> Result<()> {
+        self.saved(folder, record).try_for_each(|saved| saved.forget_deleted(room))
+    }
+
+    /// Puts back what a boot has deleted, and deletes the archives.
     pub fn restore(self, folder: &Folder, record: &Record) -> Result<()> {
-        let dir = dir_of(folder);
-        for (index, archive) in self.archives.iter().enumerate() {
-            archive.unpack((record.uid, record.gid), &file_in(&dir, index), self.has_rebooted())?;
-        }
+        self.saved(folder, record).try_for_each(|saved| saved.provide(self.has_rebooted(), false))?;
         fs::remove_file(folder.0.join(INDEX))?;
-        Ok(fs::remove_dir_all(dir)?)
+        Ok(fs::remove_dir_all(dir_of(folder))?)
     }
 }
 

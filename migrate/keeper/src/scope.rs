@@ -64,9 +64,9 @@ impl Process {
         }
         let (name, cgroup) = (stat.name().to_owned(), procfs::cgroup(pid).unwrap_or_default());
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-        let arguments = procfs::text(pid, "cmdline").unwrap_or_default();
+        let arguments = procfs::memory_text(pid, "cmdline").unwrap_or_default();
         let has_title = name.starts_with("tmux: ") || arguments.starts_with(&format!("{name}: "));
-        let is_shell = shell::is_interactive(pid);
+        let is_shell = !arguments.is_empty() && shell::is_interactive(pid);
         Some(Self {
             ppid: stat.ppid()?,
             pgid: stat.pgid()?,
@@ -144,6 +144,15 @@ impl Table {
     /// Its real user ID.
     pub fn owner(&self, pid: i32) -> Option<u32> {
         self.0.get(&pid).map(|process| process.uid)
+    }
+
+    /// The arguments of kill(2) that reach exactly these processes. A whole process group gets its signal in one step, as from a terminal.
+    pub fn kill_targets(&self, pids: &[i32]) -> Vec<i32> {
+        let chosen: BTreeSet<i32> = pids.iter().copied().collect();
+        let mixed: BTreeSet<i32> = self.0.iter().filter(|(pid, _)| !chosen.contains(pid)).map(|(_, other)| other.pgid).collect();
+        let group = |pid: &i32| self.0.get(pid).map(|process| process.pgid).filter(|pgid| *pgid > 1 && !mixed.contains(pgid));
+        let mut seen = BTreeSet::new();
+        pids.iter().map(|pid| group(pid).map_or(*pid, |pgid| -pgid)).filter(|target| seen.insert(*target)).collect()
     }
 
     /// The children of a process, by PID.

@@ -160,7 +160,7 @@ impl<'a> Directory<'a> {
         }
         store(&self.file("history"), &history)?;
         self.set_backing(if is_original { &Backing::Assumed } else { &Backing::None })?;
-        archive::mark_unpacked(&file)?;
+        archive::Saved { archive: &archive, file, owner: self.owner(), boot: "" }.mark_present()?;
         Ok(outcome.warnings)
     }
 

@@ -10,10 +10,28 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, ReadBuf};
 
+/// The time since the machine was started. Unlike [`Instant`], it counts the time of sleep.
+pub fn boot_time() -> Duration {
+    nix::time::ClockId::CLOCK_BOOTTIME.now().map(Duration::from).unwrap_or_default()
+}
+
+/// When something has arrived.
+#[derive(Debug, Clone, Copy)]
+struct Heard {
+    at: Instant,
+    boot_time: Duration,
+}
+
+impl Heard {
+    fn now() -> Self {
+        Self { at: Instant::now(), boot_time: boot_time() }
+    }
+}
+
 /// Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Pulse {
-    heard: Rc<Cell<Instant>>,
+    heard: Rc<Cell<Heard>>,
     beaten: Rc<Cell<Instant>>,
     /// Bytes count when they arrive. A stream may take its messages much later, which must not renew the lease of the others.
     is_shared: bool,
@@ -21,14 +39,19 @@ pub struct Pulse {
 
 impl Default for Pulse {
     fn default() -> Self {
-        Self { heard: Rc::new(Instant::now().into()), beaten: Rc::new(Instant::now().into()), is_shared: false }
+        Self { heard: Rc::new(Heard::now().into()), beaten: Rc::new(Instant::now().into()), is_shared: false }
     }
 }
 
 impl Pulse {
     /// Time since anything has arrived.
     pub fn silence(&self) -> Duration {
-        self.heard.get().elapsed()
+        self.heard.get().at.elapsed()
+    }
+
+    /// The [`boot_time`] at which anything has arrived last.
+    pub fn last_heard(&self) -> Duration {
+        self.heard.get().boot_time
     }
 
     /// The time of the last heartbeat, for [`Queue::write_beside`](mosix_protocol::sender::Queue::write_beside).
@@ -43,11 +66,11 @@ impl Pulse {
             match tokio::time::timeout_at((since + limit).into(), &mut message).await {
                 Ok(message) => {
                     if !self.is_shared {
-                        self.heard.set(Instant::now());
+                        self.heard.set(Heard::now());
                     }
                     return Some(message);
                 }
-                Err(_) if self.heard.get() > since => since = self.heard.get(),
+                Err(_) if self.heard.get().at > since => since = self.heard.get().at,
                 Err(_) => return None,
             }
         }
@@ -63,7 +86,7 @@ impl Pulse {
 
 pub(crate) struct Watched<R> {
     reader: R,
-    heard: Rc<Cell<Instant>>,
+    heard: Rc<Cell<Heard>>,
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for Watched<R> {
@@ -71,7 +94,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Watched<R> {
         let before = buffer.filled().len();
         let result = Pin::new(&mut self.reader).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.heard.set(Instant::now());
+            self.heard.set(Heard::now());
         }
         result
     }

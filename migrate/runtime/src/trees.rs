@@ -222,11 +222,11 @@ fn own_trees(files: &Files) -> Vec<OwnTree> {
         if !seen.insert(path.clone()) || files.shared.iter().any(|shared| Path::new(&path).starts_with(shared)) {
             continue;
         }
-        let is_beyond = all.len() >= MAX_COMPARED;
-        let mark = if is_beyond { TreeMark::Unusable } else { scan.mark(&path) };
+        let is_served = all.len() >= MAX_COMPARED || scan.is_users(&path);
+        let mark = if is_served { TreeMark::Unusable } else { scan.mark(&path) };
         // Home cannot serve what it does not have itself.
-        if is_beyond || mark != TreeMark::Unusable {
-            all.push(OwnTree { path, mark, decided: is_beyond.then_some(Finding::Different) });
+        if is_served || mark != TreeMark::Unusable {
+            all.push(OwnTree { path, mark, decided: is_served.then_some(Finding::Different) });
         }
     }
     // With an explicit list, `files.shared` only takes trees off the list.

@@ -184,6 +184,13 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
         ToShim::Hurry { urgency } => host.node.haste.set(urgency),
         ToShim::LimitDowntime { pid, limit } => host.node.downtime_limits.set(pid, limit),
         ToShim::Members => host.node.list_changed.notify_one(),
+        ToShim::Confirm { id } => {
+            let host = host.clone();
+            spawn_local(async move {
+                host.await_heartbeats().await;
+                host.node.scheduler.tell(FromShim::Confirmed { id });
+            });
+        }
         ToShim::Examine { id } => {
             let host = host.clone();
             spawn_local(async move {

@@ -51,10 +51,9 @@ use mosix_home::Home;
 use mosix_protocol::local::{Edition, FromShim, Hello};
 use mosix_protocol::pace;
 use mosix_runtime::{Node, predecessors, routes, sys};
-use mosix_sys::fd_table;
+use mosix_sys::{fd_table, modes};
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use shutdown::{Command, Signals, close_control};
 use tokio::runtime::LocalOptions;
 use tokio::sync::mpsc;
@@ -72,6 +71,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
     sys::keep_memory_small();
+    modes::keep_files_private();
     let args = Arguments::parse();
     if let Some(pid) = args.take_userfaultfd {
         return mosix_transfer::follow::helper(pid);
@@ -106,7 +106,7 @@ fn start(args: &Arguments) -> Result<()> {
     let identity = mosix_wire::cluster::load(&config.cluster_dir, &config.name)?;
     if args.check {
         let criu = Criu::at(config.criu()?);
-        std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+        modes::create_public_dirs(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
         return check_criu(&criu);
     }
     let filter = config.log_filter("mosix_shim", &["home", "holder", "paging", "runtime", "transfer"]);
@@ -117,7 +117,7 @@ fn start(args: &Arguments) -> Result<()> {
         Some(journal) => log.without_time().with_level(false).with_writer(journal).init(),
         None => log.with_writer(std::io::stderr).init(),
     }
-    if let Err(error) = raise_descriptor_limit() {
+    if let Err(error) = mosix_sys::descriptors::raise_limit() {
         tracing::warn!("cannot raise this shim's limit of open files, which limits the number of guests: {error}");
     }
     if args.lender || args.pager.is_some() {
@@ -153,12 +153,6 @@ fn start(args: &Arguments) -> Result<()> {
     result
 }
 
-/// Raises the descriptor limit to the hard limit: a guest with sockets needs about 26 descriptors, and the usual soft limit is 1024.
-fn raise_descriptor_limit() -> nix::Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)
-}
-
 /// Keeps one helper thread alive. If there is none and the kernel refuses a new one, `spawn_blocking` panics; with one, the work is only queued.
 async fn keep_a_thread() {
     loop {
@@ -168,7 +162,7 @@ async fn keep_a_thread() {
 }
 
 async fn run(config: Config, identity: Identity) -> Result<()> {
-    std::fs::create_dir_all(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+    modes::create_public_dirs(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
     index_software(&config);
     let cgroups = config.cgroup_roots()?;
     let found = recover::Leftovers::list(&cgroups, &config)?;
@@ -236,7 +230,8 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
 /// Moves this process out of the cgroup of `mosixd`'s unit, all of whose members a service manager may kill. The freezers are outside of it too.
 fn leave_unit(home_cgroup: &Path) {
     let group = home_cgroup.join("shims");
-    let entered = std::fs::create_dir_all(&group).and_then(|()| std::fs::write(group.join("cgroup.procs"), std::process::id().to_string()));
+    let entered =
+        modes::create_public_dirs(&group).and_then(|()| std::fs::write(group.join("cgroup.procs"), std::process::id().to_string()));
     if let Err(error) = entered {
         tracing::warn!("this shim stays in the cgroup of mosixd, and may be killed with it: {error}");
     }

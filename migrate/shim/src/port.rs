@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_holder::Host;
+use mosix_protocol::lobby::{Lobby, Ticket};
 use mosix_protocol::local::{FromShim, Introduction};
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::{self, ACCEPT_PAUSE};
@@ -22,13 +22,11 @@ use mosix_wire::{frame, subject, transport};
 use rustix::net::{AddressFamily, sockopt};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_local;
 
 use crate::{group_streams, handover, launch};
 
 /// Maximum number of concurrent handshakes.
-const MAX_HANDSHAKES: usize = 64;
+const MAX_HANDSHAKES: usize = 1024;
 /// Time to wait for a predecessor to release the port.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,14 +56,13 @@ pub(crate) async fn bind(node: &Node) -> Result<TcpListener> {
 
 /// Accepts streams from members.
 pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
-    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let mut handshakes = Lobby::new(MAX_HANDSHAKES);
     loop {
-        let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((tcp, from)) => {
                 let host = host.clone();
-                spawn_local(async move {
-                    if let Err(error) = route(&host, tcp, from, permit).await {
+                handshakes.spawn(async move |ticket| {
+                    if let Err(error) = route(&host, tcp, from, ticket).await {
                         tracing::warn!(%from, "{error:#}");
                     }
                 });
@@ -79,7 +76,7 @@ pub(crate) async fn serve(host: Rc<Host>, listener: TcpListener) {
 }
 
 /// Routes a connection to the responsible shim, before the TLS handshake.
-async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Result<()> {
+async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, ticket: Ticket) -> Result<()> {
     let limit = host.node.config.connect_timeout();
     if tokio::time::timeout(limit, transport::is_request(&tcp)).await.context("the client sent no greeting")?? {
         return tokio::time::timeout(limit, transport::route(tcp)).await?.context("cannot resume a stream");
@@ -92,25 +89,25 @@ async fn route(host: &Rc<Host>, tcp: TcpStream, from: SocketAddr, permit: OwnedS
     }
     match subject.and_then(|subject| subject.parse().ok()) {
         Some(Subject::Offer | Subject::Burst(_)) if launch::needs_own_shim(&host.node, from.ip()) => {
+            drop(ticket);
             return launch::start(&host.node, tcp).await;
         }
         // If passing fails, the group is in this shim or has just ended.
         Some(Subject::Group(group)) if routes::pass(&host.node.config.state_dir, group, tcp.as_fd()).await.is_ok() => return Ok(()),
         _ => {}
     }
-    accept(host, tcp, permit).await
+    accept(host, tcp, ticket).await
 }
 
 /// Accepts the connections that the node's shim passes to the shim of a guest or session.
 pub(crate) async fn serve_passed(host: Rc<Host>, listener: UnixListener) {
-    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let mut handshakes = Lobby::new(MAX_HANDSHAKES);
     loop {
-        let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         let from = streams::accept(&listener).await;
         let host = host.clone();
-        spawn_local(async move {
+        handshakes.spawn(async move |ticket| {
             let result = match routes::take(&from).await {
-                Ok(Some(connection)) => accept_passed(&host, connection, permit).await,
+                Ok(Some(connection)) => accept_passed(&host, connection, ticket).await,
                 Ok(None) => Ok(()),
                 Err(error) => Err(error.into()),
             };

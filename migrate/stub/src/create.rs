@@ -101,8 +101,10 @@ fn check_group(pids: &[i32], freezer: &Cgroup, known: &dyn Fn(i32) -> bool) -> R
 
 fn check_process(pid: i32) -> Result<(), AdoptReason> {
     let status = mosix_sys::procfs::status(pid).map_err(AdoptReason::os("reading /proc/PID/status"))?;
-    if status.tracer != 0 {
-        return Err(AdoptReason::Traced { tracer: status.tracer });
+    if status.tracer != 0
+        && let Ok(tracer @ 1..) = mosix_sys::visit::lasting_tracer(pid)
+    {
+        return Err(AdoptReason::Traced { tracer });
     }
     if status.ppid == std::process::id() as i32 {
         return Err(AdoptReason::OwnChild);

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use crate::sys::RealTime;
 
 const PATH: &str = "/proc/sys/kernel/ns_last_pid";
-/// Any user can lock the file, and a turn usually takes less than a millisecond.
+/// The shims take turns by a lock on this file, which only root can open.
+const LOCK: &str = "/proc/sys/kernel/cad_pid";
+/// A turn usually takes less than a millisecond, but its shim may be stopped.
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(50);
 /// Maximum time for which the cursor waits for a fork. The stub may be throttled, or its call may have failed.
 const MAX_FORK_WAIT: Duration = Duration::from_millis(20);
@@ -20,18 +22,19 @@ const POLL_PAUSE: Duration = Duration::from_micros(20);
 /// The right to set the cursor. Of two shims that did so together, one would restore the other's value.
 pub(crate) struct Cursor {
     file: File,
+    _turn: File,
     wanted: i32,
 }
 
 impl Cursor {
     /// Waits for the other shims. The fork is to get the PID `wanted`.
     pub(crate) fn lock(wanted: i32, deadline: Instant) -> io::Result<Self> {
-        let file = File::options().read(true).write(true).open(PATH)?;
+        let (file, turn) = (File::options().read(true).write(true).open(PATH)?, File::open(LOCK)?);
         let until = deadline.min(Instant::now() + MAX_LOCK_WAIT);
         loop {
-            match file.try_lock() {
+            match turn.try_lock() {
                 Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(POLL_PAUSE),
-                Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Self { file, wanted }),
+                Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Self { file, _turn: turn, wanted }),
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use mosix_attributes::carried::Group;
 use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::{PstreeItem, RegFile};
+use mosix_criu::images::messages::PstreeItem;
 use mosix_criu::images::written::{self, path_of};
 use mosix_criu::images::{mapped, processes_in, unnamed};
 use mosix_sys::fail_point::FailPoint;
@@ -20,8 +20,8 @@ use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 use crate::dump_inputs::check_mappings_of;
 use crate::far::Far;
 use crate::live_state::{inspect_running, prepare_partial_calls};
-use crate::remote_flush;
 use crate::send::{DumpStage, Dumper, options};
+use crate::{local_flush, remote_flush};
 
 /// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
 pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
@@ -56,7 +56,8 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
     };
     for file in mapped::programs(staged)? {
         // Without a copy, the restore needs the file itself.
-        if let Some(mut original) = open_as(checkpoint.uid, &file) {
+        let is_whole = |opened: &File| opened.metadata().is_ok_and(|now| Some(now.len()) == file.size);
+        if let Some(mut original) = open_as(checkpoint.uid, &path_of(&file)).filter(is_whole) {
             io::copy(&mut original, &mut File::create_new(staged.join(format!("{MAPPED_PREFIX}{}", file.id)))?)?;
         }
     }
@@ -68,6 +69,8 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
         shared_files.extend(written_by_outsiders(&checkpoint.files));
         File::create_new(staged.join(CHECKPOINT_MARK))?;
     }
+    let outputs = checkpoint.files.iter().filter_map(|file| open_as(checkpoint.uid, &file.path));
+    local_flush::flush(outputs).context("cannot write the files of the process to disk")?;
     let manifest = Manifest::write(staged, checkpoint, shared_files)?;
     fs::rename(staged, dir)?;
     dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
@@ -81,15 +84,15 @@ fn written_by_outsiders(files: &[SavedFile]) -> Vec<usize> {
     (0..files.len()).filter(|index| uses.iter().any(|used| used.writes && Some(used.file) == ids[*index])).collect()
 }
 
-/// Opens a mapped file with the rights of the process's owner, who may have put a link in its place meanwhile.
-fn open_as(uid: u32, file: &RegFile) -> Option<File> {
+/// Opens a regular file with the rights of the process's owner, who may have put a link in its place meanwhile.
+fn open_as(uid: u32, path: &Path) -> Option<File> {
     const NOGROUP: Gid = Gid::from_raw(65534);
     let uid = Uid::from_raw(uid);
     let own = (setfsgid(User::from_uid(uid).ok().flatten().map_or(NOGROUP, |user| user.gid)), setfsuid(uid));
-    let opened = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path_of(file));
+    let opened = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
     setfsuid(own.1);
     setfsgid(own.0);
-    opened.ok().filter(|opened| opened.metadata().is_ok_and(|now| now.is_file() && Some(now.len()) == file.size))
+    opened.ok().filter(|opened| opened.metadata().is_ok_and(|now| now.is_file()))
 }
 
 /// Whether the root process is not the leader of its session.

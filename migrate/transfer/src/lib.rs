@@ -34,6 +34,7 @@ pub mod files;
 pub mod follow;
 pub mod haste;
 mod live_state;
+mod local_flush;
 pub mod members;
 pub mod page_target;
 pub mod postcopy;

@@ -1,6 +1,7 @@
 //! Images on disk, for a guest whose memory does not fit into the state directory when it is dumped for a checkpoint.
 
 use std::fs::DirBuilder;
+use std::hash::{BuildHasher, RandomState};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -9,10 +10,11 @@ use nix::unistd::geteuid;
 
 use super::room;
 
-/// The directory for such images on `node`, if it exists and nobody else can have created or changed it.
-#[must_use]
-pub fn existing(node: &str) -> Option<PathBuf> {
-    Some(path(node)).filter(|dir| is_private(dir))
+/// The directories for such images on `node` that nobody else can have created or changed.
+pub fn existing(node: &str) -> impl Iterator<Item = PathBuf> + use<> {
+    let name = name(node);
+    let entries = std::fs::read_dir(SPILL_PARENT).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.filter(move |dir| (dir.ends_with(&name) || dir.to_string_lossy().contains(&format!("/{name}+"))) && is_private(dir))
 }
 
 /// Returns `usual`, a new directory below `state_dir`, if `bytes` of images fit there, and else one of the same name on disk.
@@ -25,13 +27,18 @@ pub fn choose(usual: PathBuf, state_dir: &Path, node: &str, bytes: u64) -> Resul
     if bytes == 0 || room::expect(Path::new(SPILL_PARENT), bytes).is_err() {
         return Err(why);
     }
-    // It may exist already.
-    let _ = DirBuilder::new().mode(0o700).create(path(node));
-    existing(node).zip(usual.file_name()).map(|(dir, name)| dir.join(name)).ok_or(why)
+    // Another user may have taken the plain name.
+    let random = format!("{}+{:x}", name(node), RandomState::new().hash_one(0));
+    let create = |name: String| {
+        let dir = Path::new(SPILL_PARENT).join(name);
+        DirBuilder::new().mode(0o700).create(&dir).ok().map(|()| dir)
+    };
+    let dir = existing(node).next().or_else(|| create(name(node))).or_else(|| create(random));
+    dir.zip(usual.file_name()).map(|(dir, name)| dir.join(name)).ok_or(why)
 }
 
-fn path(node: &str) -> PathBuf {
-    Path::new(SPILL_PARENT).join(format!("mosix-images-{node}"))
+fn name(node: &str) -> String {
+    format!("mosix-images-{node}")
 }
 
 /// Any user can create an entry of this name.

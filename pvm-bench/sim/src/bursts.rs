@@ -45,7 +45,8 @@ impl World {
         burst.is_large |= is_burst(burst.held.len() + self.nodes[home].running as usize, self.nodes[home].cpus);
         while let Some(&ix) = burst.held.front() {
             match self.dispatch(&burst, ix, home) {
-                Dispatch::Wait => break,
+                // The model neglects the work that a job does at home before its turn.
+                Dispatch::Wait | Dispatch::Defer => break,
                 Dispatch::Run => self.start_held(ix, home),
                 Dispatch::Leave(target) => {
                     let at_s = self.arrival_s(&mut burst, spec);

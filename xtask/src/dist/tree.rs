@@ -37,7 +37,8 @@ pub(super) const BENCH_PROGRAMS: [&str; 10] =
 const BENCH_FOLDER: &str = "usr/lib/mosix-bench";
 
 /// Files of the repository that are installed as they are.
-const FILES: [(&str, &str); 10] = [
+const FILES: [(&str, &str); 11] = [
+    ("packaging/debian/mosix.pam", "usr/lib/pam.d/mosix"),
     ("packaging/debian/mosix-suspend.service", "usr/lib/systemd/system/mosix-suspend.service"),
     ("packaging/debian/before-sleep.conf", "usr/lib/systemd/system/sleep.target.d/mosix.conf"),
     ("packaging/debian/mosix-drain.service", "usr/lib/systemd/system/mosix-drain.service"),

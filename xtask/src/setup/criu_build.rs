@@ -69,6 +69,7 @@ pub(super) const PATCHES: &[(&str, &str)] = &[
     ("0049-own-proc.patch", include_str!("../../../migrate/criu/patches/0049-own-proc.patch")),
     ("0050-container.patch", include_str!("../../../migrate/criu/patches/0050-container.patch")),
     ("0051-polled-ring.patch", include_str!("../../../migrate/criu/patches/0051-polled-ring.patch")),
+    ("0052-untraced-root.patch", include_str!("../../../migrate/criu/patches/0052-untraced-root.patch")),
 ];
 
 /// What `make criu` needs; measured by watching which programs and libraries a build uses.

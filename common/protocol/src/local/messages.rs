@@ -108,6 +108,11 @@ pub enum ToShim {
     },
     /// The list of members in the cluster folder has changed.
     Members,
+    /// The node has slept. [`FromShim::Confirmed`] follows when the home of each guest has been heard again, or the guest is gone.
+    Confirm {
+        /// Of the question.
+        id: u64,
+    },
     /// What can be moved here, and how well? [`FromShim::Examined`] is the answer.
     Examine {
         /// Of the question.
@@ -341,6 +346,11 @@ pub enum FromShim {
     Unreachable {
         /// Its name.
         name: String,
+    },
+    /// Answer to [`ToShim::Confirm`].
+    Confirmed {
+        /// Of the question.
+        id: u64,
     },
     /// Answer to [`ToShim::Examine`].
     Examined {

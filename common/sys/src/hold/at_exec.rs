@@ -20,7 +20,7 @@ impl Hold {
     /// The process has ended, or has a tracer. It runs on unchanged, but `proceed` may not have been called.
     pub fn at_exec(pid: i32, proceed: impl FnOnce() -> bool + Send) -> Result<Option<Self>, VisitError> {
         // The end of this thread detaches from a process that has not stopped.
-        as_tracer(pid, "mosix-gate", || {
+        as_tracer(pid, || {
             sys::seize(pid, libc::PTRACE_O_TRACEEXEC | libc::PTRACE_O_TRACESYSGOOD).map_err(os(pid, "PTRACE_SEIZE"))?;
             if !proceed() || !stops_for(pid, libc::PTRACE_EVENT_EXEC)? {
                 return Ok(None);

@@ -7,12 +7,14 @@
 pub(super) const BYTES: usize = 144;
 /// Offset of the address at which the program continues. All bytes before it are constant.
 pub(super) const RESUME: usize = 128;
-/// Offset of a byte that must change in each slice of sleep.
-pub(super) const LEASE: usize = 136;
-/// Offset of a byte that ends the hold if it is not 0.
-pub(super) const RELEASED: usize = 137;
-/// Offset of a byte that is not 0 if the hold precedes the program's first instruction.
-pub(super) const UNSTARTED: usize = 138;
+/// Offset of the address of the three bytes below. They are in writable memory, because only a tracer may write to code.
+pub(super) const STATE: usize = 136;
+/// A byte that must change in each slice of sleep.
+pub(super) const LEASE: usize = 0;
+/// A byte that ends the hold if it is not 0.
+pub(super) const RELEASED: usize = 1;
+/// A byte that is not 0 if the hold precedes the program's first instruction.
+pub(super) const UNSTARTED: usize = 2;
 /// Length of one sleep.
 pub(super) const SLICE_NS: u64 = 125_000_000;
 
@@ -38,13 +40,15 @@ mosix_hold:
     push rdx
     push rsi
     push rdi
+    push r8
     push r10
     push r11
+    mov r8, qword ptr [rip + .Lhold_state]
 .Lhold_slice:
-    mov bl, byte ptr [rip + .Lhold_lease]
+    mov bl, byte ptr [r8 + {lease}]
     mov bh, 16
 .Lhold_sleep:
-    cmp byte ptr [rip + .Lhold_released], 0
+    cmp byte ptr [r8 + {released}], 0
     jne .Lhold_end
     xor edi, edi
     xor esi, esi
@@ -57,11 +61,12 @@ mosix_hold:
     dec bh
     jnz .Lhold_sleep
 .Lhold_check:
-    cmp bl, byte ptr [rip + .Lhold_lease]
+    cmp bl, byte ptr [r8 + {lease}]
     jne .Lhold_slice
 .Lhold_end:
     pop r11
     pop r10
+    pop r8
     pop rdi
     pop rsi
     pop rdx
@@ -75,16 +80,15 @@ mosix_hold:
 .Lhold_timeout:
     .quad 0, {slice_ns}
 .Lhold_resume:
-    .org mosix_hold + {lease}
-.Lhold_lease:
-    .org mosix_hold + {released}
-.Lhold_released:
+    .org mosix_hold + {state}
+.Lhold_state:
     .org mosix_hold + {bytes}
     .popsection
     "#,
     ppoll = const libc::SYS_ppoll,
     slice_ns = const SLICE_NS,
     resume = const RESUME,
+    state = const STATE,
     lease = const LEASE,
     released = const RELEASED,
     bytes = const BYTES,

@@ -4,7 +4,6 @@
 //! process, so it can be done while another tracer holds it. A program without usable padding gets a page at a fixed address beforehand.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 
 use super::code::{BYTES, CODE};
 use crate::procfs::{MapEntry, Stat, text};
@@ -65,7 +64,11 @@ pub(crate) fn map_page(injector: &mut Injector) -> Result<(), Failure> {
 }
 
 fn write(tid: i32, address: u64) -> bool {
-    File::options().write(true).open(format!("/proc/{tid}/mem")).and_then(|memory| memory.write_all_at(&CODE, address)).is_ok()
+    File::options()
+        .write(true)
+        .open(format!("/proc/{tid}/mem"))
+        .and_then(|memory| crate::code_writer::write(tid, &memory, &[(address, &CODE)]))
+        .is_ok()
 }
 
 fn is_usable(tid: i32, padding: u64) -> bool {

@@ -84,6 +84,12 @@ impl Stat {
         self.has_exited() || self.flags().is_none_or(|flags| flags & PF_EXITING != 0)
     }
 
+    /// Whether the task has taken a fatal signal (`PF_SIGNALED`). It is about to exit, or dumps core.
+    #[must_use]
+    pub fn is_signaled(&self) -> bool {
+        self.flags().is_some_and(|flags| flags & 0x400 != 0)
+    }
+
     /// Whether the task is a kernel thread.
     #[must_use]
     pub fn is_kernel_thread(&self) -> bool {

@@ -153,17 +153,26 @@ impl Intact {
     /// # Errors
     /// None is intact: the damage of the newest.
     pub fn find(dir: &Path) -> Result<Self, CheckpointError> {
+        Self::find_usable(dir, |_, _| Ok(()))
+    }
+
+    /// Like [`Self::find`], and also skips those that `check` refuses.
+    ///
+    /// # Errors
+    /// None is usable: what is wrong with the newest.
+    pub fn find_usable(dir: &Path, check: impl Fn(&Path, &Manifest) -> Result<(), CheckpointError>) -> Result<Self, CheckpointError> {
         let series = if Checkpoint::path(dir).exists() { Vec::new() } else { numbers(dir) };
+        let open = |dir: &Path| Manifest::verify(dir).and_then(|manifest| check(dir, &manifest).map(|()| manifest));
         let mut skipped = Vec::new();
         for dir in series.iter().rev().map(|number| dir.join(number.to_string())) {
-            match Manifest::verify(&dir) {
+            match open(&dir) {
                 Ok(manifest) => return Ok(Self { dir, manifest, skipped }),
                 Err(error) => skipped.push(error),
             }
         }
         match skipped.into_iter().next() {
             Some(newest) => Err(newest),
-            None => Ok(Self { dir: dir.to_owned(), manifest: Manifest::verify(dir)?, skipped: Vec::new() }),
+            None => Ok(Self { dir: dir.to_owned(), manifest: open(dir)?, skipped: Vec::new() }),
         }
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use mosix_criu::CriuError;
 use mosix_criu::images::written;
 use mosix_criu::log::{misses_file, names_file};
-use mosix_wire::checkpoint::{Checkpoint, Manifest, SavedFile, written_by_others};
+use mosix_wire::checkpoint::{Checkpoint, CheckpointError, Manifest, SavedFile, written_by_others};
 use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
 
@@ -29,7 +29,22 @@ pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
     )
 }
 
+/// Fails if the process would continue behind a hole, or behind output that is gone. A log that was rotated by a rename is no such case.
+pub(super) fn expect_whole(dir: &Path, manifest: &Manifest) -> Result<(), CheckpointError> {
+    let (changed, open) = (Changed::find(manifest, false), written::written(dir).unwrap_or_default());
+    let has_offset =
+        |file: &SavedFile| open.iter().any(|it| written::path_of(it) == file.path && it.flags.cast_signed() & nix::libc::O_APPEND == 0);
+    let replaced = changed.replaced.iter().filter(|file| is_shorter(file) && has_offset(file));
+    let short: Vec<&SavedFile> = changed.shortened.iter().chain(replaced).copied().collect();
+    if short.is_empty() { Ok(()) } else { Err(CheckpointError::OutputLost { dir: dir.to_owned(), files: files(short) }) }
+}
+
+fn is_shorter(file: &SavedFile) -> bool {
+    file.path.metadata().is_ok_and(|now| now.len() < file.bytes)
+}
+
 /// What is to become of them.
+#[derive(Default)]
 pub(super) struct Changed<'a> {
     uid: u32,
     to_cut: Vec<&'a SavedFile>,
@@ -39,19 +54,22 @@ pub(super) struct Changed<'a> {
     replaced: Vec<&'a SavedFile>,
     /// A cut is not wanted.
     left: Vec<&'a SavedFile>,
+    /// They have lost their end.
+    shortened: Vec<&'a SavedFile>,
 }
 
 impl<'a> Changed<'a> {
     /// Call this while `/proc` shows all processes of the machine.
     pub(super) fn find(Manifest { checkpoint: saved, shared_files, identities, .. }: &'a Manifest, cuts: bool) -> Self {
         let open_now = if cuts { other_writers(&saved.files, shared_files) } else { Vec::new() };
-        let mut changed = Self { uid: saved.uid, to_cut: Vec::new(), shared: Vec::new(), replaced: Vec::new(), left: Vec::new() };
+        let mut changed = Self { uid: saved.uid, ..Self::default() };
         for (index, file) in saved.files.iter().enumerate() {
             let is_replaced = identities.get(index).and_then(Option::as_ref).is_some_and(|identity| identity.is_replaced(file));
             match (cuts, shared_files.contains(&index) || open_now.contains(&index)) {
                 // Checkpoints of earlier releases list deleted files, too.
                 _ if !file.path.is_file() => {}
                 _ if is_replaced => changed.replaced.push(file),
+                _ if is_shorter(file) => changed.shortened.push(file),
                 _ if !file.has_changed(saved.time_ms) => {}
                 (false, _) => changed.left.push(file),
                 (true, true) => changed.shared.push(file),
@@ -95,6 +113,7 @@ impl<'a> Changed<'a> {
             (&self.to_cut, "truncated to their saved size: ", ""),
             (&self.shared, "not truncated, because other processes also write to them: ", ""),
             (&self.replaced, "replaced by other files since the checkpoint, and not truncated: ", ""),
+            (&self.shortened, "shorter than at the checkpoint, so that output is missing: ", ""),
             (&self.left, "written since the checkpoint, and will be written again: ", " (--cut-files truncates them to their saved size)"),
         ];
         all.into_iter()
@@ -158,7 +177,7 @@ mod tests {
         chown(&own, Some(1000), None).and_then(|()| symlink(&own, &link)).unwrap();
         let cut = |paths: &[&Path]| {
             let all: Vec<SavedFile> = paths.iter().map(|path| SavedFile { path: path.into(), bytes: 4 }).collect();
-            Changed { uid: 1000, to_cut: all.iter().collect(), shared: Vec::new(), replaced: Vec::new(), left: Vec::new() }.cut()
+            Changed { uid: 1000, to_cut: all.iter().collect(), ..Changed::default() }.cut()
         };
         assert!(cut(&[&own, &foreign]).is_err() && cut(&[&link]).is_err());
         assert_eq!(fs::read(&own).unwrap().len(), 10);

@@ -54,7 +54,7 @@ pub(crate) struct Options {
     /// If its PIDs are in use, keep them in a new PID namespace; the process then stays on this node
     #[arg(long)]
     own_pids: bool,
-    /// Restore even if the process may still run, would overwrite another file, or would get files that its user cannot open
+    /// Restore even if the process may still run, has lost output, would overwrite another file, or would get files that its user cannot open
     #[arg(long)]
     force: bool,
 }
@@ -68,7 +68,8 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
         return restore(options, (&dir, &Manifest::read(&dir)?), true, client, output);
     }
     let all = options.dir.canonicalize().with_context(|| format!("there is no {}", options.dir.display()))?;
-    let Intact { dir, manifest, skipped } = Intact::find(&all)?;
+    let Intact { dir, manifest, skipped } =
+        if options.force { Intact::find(&all)? } else { Intact::find_usable(&all, files::expect_whole)? };
     skipped.iter().for_each(|why| eprintln!("mosixctl: an older checkpoint is used: {}", clean(&why.to_string())));
     let saved = &manifest.checkpoint;
     let is_home = !options.force && only_one::expect_gone(client, saved)?;

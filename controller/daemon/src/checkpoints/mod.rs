@@ -6,7 +6,7 @@
 //! * [`restart`] has a lost process go on.
 //! * [`schedules`] lets them continue after a job was parked or handed over.
 //!
-//! One process is saved at a time: the disk would be slower for two.
+//! One process of each user is saved at a time: the disk would be slower for two, but no user must wait for another.
 
 mod copies;
 mod folder;
@@ -33,14 +33,14 @@ use mosix_wire::control::Reply;
 pub(crate) use restart::lost;
 pub(crate) use schedules::Schedule;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
+use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::shims::Shims;
 use crate::{service, state_file};
 
 const FILE: &str = "checkpoints.json";
 const FOLDER: &str = "checkpoints";
-/// Processes that are saved again and again, if users want more. Root may have any number.
+/// Maximum number of one user's periodic checkpoints. Root may have any number.
 const MAX_JOBS: usize = 1000;
 /// How often it is noticed that one has ended: it must not go on after the machine was restarted.
 const LOOK: Duration = Duration::from_secs(2);
@@ -64,6 +64,8 @@ pub(crate) struct Checkpoints {
     /// Has the folders of those for whom none was named.
     base: PathBuf,
     jobs: RefCell<Vec<Job>>,
+    /// The process that is being saved, by user.
+    saving: RefCell<BTreeMap<u32, i32>>,
     /// Names of the jobs whose checkpoints could not continue, and since when.
     discontinued: RefCell<BTreeMap<String, Instant>>,
     /// Why the file could not be read. It is not written then.
@@ -74,6 +76,12 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
+    /// The owners of the processes that are restarted after a loss. From then on those belong to no login session.
+    pub(crate) fn users_with_restarts(&self) -> Vec<u32> {
+        let jobs = self.jobs.borrow();
+        jobs.iter().filter(|job| job.plan.restart && job.is_active()).filter_map(|job| self.shims.owner(job.plan.pid)).collect()
+    }
+
     /// Those that the daemon before has left.
     pub(crate) fn open(scheduler: &Rc<Scheduler>, shims: &Rc<Shims>) -> Self {
         let (node, scheduler) = (scheduler.node.clone(), scheduler.clone());
@@ -95,6 +103,7 @@ impl Checkpoints {
             path,
             base,
             jobs: RefCell::new(jobs),
+            saving: RefCell::default(),
             discontinued: RefCell::default(),
             damage,
             writing: tokio::sync::Mutex::default(),
@@ -153,15 +162,21 @@ pub(crate) async fn run(own: Rc<Checkpoints>) {
         let now = now_ms();
         // A process that is being parked is frozen, or is about to be.
         let earliest = |job: &Job| if own.shims.is_pinned(job.plan.pid) { now + LOOK.as_millis() as u64 } else { 0 };
-        let next =
-            own.jobs.borrow().iter().filter(|job| job.is_active()).map(|job| (job.due_ms(now).max(earliest(job)), job.plan.pid)).min();
+        let is_ready = |job: &&Job| job.is_active() && !own.saving.borrow().contains_key(&job.uid);
+        let next = own.jobs.borrow().iter().filter(is_ready).map(|job| (job.due_ms(now).max(earliest(job)), job.plan.pid, job.uid)).min();
         let pause = match next {
-            Some((due, pid)) if due <= now => {
-                save_again(&own, pid).await;
+            Some((due, pid, uid)) if due <= now => {
+                own.saving.borrow_mut().insert(uid, pid);
+                let own = own.clone();
+                spawn_local(async move {
+                    save_again(&own, pid).await;
+                    own.saving.borrow_mut().remove(&uid);
+                    own.changed.notify_one();
+                });
                 continue;
             }
             // Also earlier, for one that has ended.
-            Some((due, _)) => Duration::from_millis(due - now).min(LOOK),
+            Some((due, ..)) => Duration::from_millis(due - now).min(LOOK),
             None => SWEEP,
         };
         let _ = tokio::time::timeout(pause, own.changed.notified()).await;
@@ -201,7 +216,8 @@ pub(crate) fn take_sample(own: &Checkpoints) {
 
 /// Who has ended is saved no more.
 async fn drop_ended(own: &Checkpoints) {
-    let ended = || -> Vec<Job> { own.jobs.borrow().iter().filter(|job| job.is_active() && !job.process.lives()).cloned().collect() };
+    let has_ended = |job: &&Job| job.is_active() && !job.process.lives() && own.saving.borrow().get(&job.uid) != Some(&job.plan.pid);
+    let ended = || -> Vec<Job> { own.jobs.borrow().iter().filter(has_ended).cloned().collect() };
     let began = Instant::now();
     // The shim may be about to say that one is lost.
     let must_wait = |job: &Job| job.plan.restart && began.elapsed() < SETTLING || job.status.is_none() && began.elapsed() < STATUS_WAIT;
@@ -226,7 +242,8 @@ async fn keep(own: &Checkpoints, plan: &Plan, rule: &str, why: &str) {
     let time = if is_own { format!(" for {KEPT_DAYS} days") } else { String::new() };
     let text = format!("{why}. Its checkpoints are kept{time}: root can run `mosixctl restore {}`", plan.dir.display());
     tracing::warn!(pid = plan.pid, "{text}");
-    own.scheduler.remember(rule, Some(plan.pid as u64), text.clone());
+    let uid = own.jobs.borrow().iter().find(|job| job.plan.pid == plan.pid).map(|job| job.uid);
+    own.scheduler.remember_for(uid, rule, Some(plan.pid as u64), text.clone());
     if !is_own {
         return forget(own, plan).await;
     }
@@ -362,7 +379,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
     if own.jobs.borrow().iter().any(|job| job.plan.dir == plan.dir && job.plan.pid != pid) {
         bail!("another process is saved in {}: use another directory", plan.dir.display());
     }
-    if uid != 0 && own.jobs.borrow().len() >= MAX_JOBS {
+    if uid != 0 && own.jobs.borrow().iter().filter(|job| job.uid == uid).count() >= MAX_JOBS {
         bail!("limit of {MAX_JOBS} periodic checkpoints reached: `mosixctl checkpoint` lists them");
     }
     let saved = save(own, uid, &plan).await;
@@ -387,9 +404,16 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
     Ok(Reply::Checkpoints { plans: vec![row] })
 }
 
-/// All, by pid.
-pub(crate) fn list(own: &Checkpoints) -> Reply {
-    let mut plans: Vec<_> = own.jobs.borrow().iter().map(Job::row).collect();
+/// All, by pid. User `uid` sees the directories and errors only of their own.
+pub(crate) fn list(own: &Checkpoints, uid: u32) -> Reply {
+    let row = |job: &Job| {
+        let mut row = job.row();
+        if ![0, job.uid].contains(&uid) && own.shims.owner(job.plan.pid).filter(|_| job.process.lives()) != Some(uid) {
+            (row.plan.dir, row.error) = (PathBuf::new(), row.error.map(|_| "only its user and root can see the error".into()));
+        }
+        row
+    };
+    let mut plans: Vec<_> = own.jobs.borrow().iter().map(row).collect();
     plans.sort_by_key(|row| row.plan.pid);
     Reply::Checkpoints { plans }
 }

@@ -47,7 +47,9 @@ pub(super) fn after_boot(own: &Rc<Checkpoints>) {
 async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
     let pid = plan.pid;
     tokio::time::sleep(within).await;
-    let Some(before) = own.jobs.borrow().iter().find(|job| job.plan.pid == pid).map(|job| job.process.clone()) else { return };
+    let Some((before, uid)) = own.jobs.borrow().iter().find(|job| job.plan.pid == pid).map(|job| (job.process.clone(), job.uid)) else {
+        return;
+    };
     // The stand-in of a job may have this PID, and exits after the job.
     let needed = saved_pid(&plan).await;
     for _ in 0..PATIENCE.as_millis() / PAUSE.as_millis() {
@@ -65,7 +67,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
             notes.extend(own_pids.then(|| "its PID is in use, so its periodic checkpoints end".to_owned()));
             let what = notes.iter().fold(format!("the process was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
-            own.scheduler.remember(RESTORED, Some(pid as u64), what);
+            own.scheduler.remember_for(own.shims.owner(new_pid).filter(|_| !own_pids).or(Some(uid)), RESTORED, Some(pid as u64), what);
             match Process::with_pid(new_pid).filter(|_| !own_pids) {
                 Some(process) => {
                     let change = |job: &mut Job| {

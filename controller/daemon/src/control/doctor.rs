@@ -80,7 +80,13 @@ fn shims(daemon: &Daemon) -> Check {
 
 fn c_library() -> Check {
     let (state, detail) = match mosix_attributes::patch::missing_in_own_library() {
-        None => (Health::Good, "all patches can be applied".to_owned()),
+        None => match mosix_attributes::patch::try_on_child() {
+            Ok(()) => (Health::Good, "all patches fit, and that of the CPU clocks has worked in a test".to_owned()),
+            Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
+                (Health::Good, "all patches fit; none was tested, because /bin/sh does not use this library".to_owned())
+            }
+            Err(error) => (Health::Missing, format!("a patch has failed in a test, so this node can hold no guests: {error}")),
+        },
         Some(what) => {
             let advice = "if it has just been upgraded, restart mosixd";
             (Health::Slow, format!("{what} cannot be patched, so balancing leaves the programs that use this library at home; {advice}"))

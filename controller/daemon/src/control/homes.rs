@@ -52,8 +52,7 @@ pub(super) async fn own(daemon: &Daemon) -> Result<Home> {
 
 /// Arguments, paths and notes are for the job's user.
 fn public(row: JobRow) -> JobRow {
-    let program = row.command.split(' ').next().and_then(|word| word.rsplit('/').next()).unwrap_or_default().to_owned();
-    JobRow { command: program, note: None, taken: Vec::new(), ..row }
+    JobRow { command: row.program.clone(), note: None, taken: Vec::new(), ..row }
 }
 
 /// This node first.

@@ -10,31 +10,27 @@ use mosix_wire::procedure::Invocation;
 use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::procedures::dispatch;
+use super::quota::Quota;
 use crate::daemon::Daemon;
 use crate::jobs::peers::{self, Message};
 use crate::jobs::{Caller, actions, arrival, departure, directories, list};
 use crate::peer_stream::{STALL, hear};
 
-/// Bounds the simultaneous calls of users other than root.
-static CALLS: Semaphore = Semaphore::const_new(512);
-
-fn admit(uid: u32) -> Result<Option<SemaphorePermit<'static>>> {
-    let permit = CALLS.try_acquire().ok();
-    ensure!(permit.is_some() || uid == 0, MoveError::transient("too many commands wait for jobs on this node"));
-    Ok(permit)
+fn admit(quota: &Quota) -> Result<SemaphorePermit<'_>> {
+    quota.calls.try_acquire().map_err(|_| MoveError::transient("too many of your commands wait for jobs on this node").into())
 }
 
 pub(super) fn failure(error: anyhow::Error) -> Reply {
     Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(peers::is_transient(&error)), about_process: None }
 }
 
-pub(super) async fn answer_client(daemon: &Daemon, client: UCred, node: Option<String>, call: Call) -> Reply {
+pub(super) async fn answer_client(daemon: &Daemon, client: UCred, quota: &Quota, node: Option<String>, call: Call) -> Reply {
     let answering = async {
-        let (uid, _permit) = (client.uid(), admit(client.uid())?);
+        let (uid, _permit) = (client.uid(), admit(quota)?);
         match node.filter(|node| *node != daemon.node.identity.name()) {
             Some(node) => peers::ask(&daemon.node, &node, &Message::Call { uid, call }).await,
             None => answer(daemon, Caller { uid, pid: client.pid() }, call).await,
@@ -43,8 +39,8 @@ pub(super) async fn answer_client(daemon: &Daemon, client: UCred, node: Option<S
     answering.await.map_or_else(failure, |answer| Reply::Jobs { answer })
 }
 
-pub(super) async fn invoke(daemon: &Rc<Daemon>, client: UCred, mut invocation: Invocation) -> Result<Value> {
-    let (uid, _permit) = (client.uid(), admit(client.uid())?);
+pub(super) async fn invoke(daemon: &Rc<Daemon>, client: UCred, quota: &Quota, mut invocation: Invocation) -> Result<Value> {
+    let (uid, _permit) = (client.uid(), admit(quota)?);
     match invocation.node.take().filter(|node| *node != daemon.node.identity.name()) {
         Some(node) => peers::ask(&daemon.node, &node, &Message::Invoke { uid, invocation }).await,
         None => dispatch(daemon, Caller { uid, pid: client.pid() }, invocation).await,

@@ -1,12 +1,14 @@
 //! The control socket: what `mosixctl` asks, answered from the node's state.
 //!
-//! Peers are known by their credentials: root may do all, another user sees all and moves only their own processes.
+//! Peers are known by their credentials: root may do all. Another user sees all nodes and processes, but moves only their own, and
+//! learns paths and errors only of those.
 
 mod at_home;
 mod doctor;
 pub(crate) mod homes;
 mod jobs;
 mod procedures;
+mod quota;
 mod report;
 mod troubles;
 
@@ -24,21 +26,20 @@ use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, wr
 use mosix_sys::job_namespace::JobNamespace;
 use mosix_wire::checkpoint::Plan;
 use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
-use mosix_wire::events::What;
+use mosix_wire::events::{Reader, What};
 use mosix_wire::procedure::Return;
 use mosix_wire::rules::{RuleKind, RuleOrder};
 pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 
+use self::quota::{Quota, Quotas};
 use crate::daemon::Daemon;
 use crate::recorder::Found;
 use crate::{checkpoints, membership, older, renewal, rules};
 
-/// Clients at a time; more wait.
-const MAX_CLIENTS: usize = 64;
 /// A client that says nothing, or does not read.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -70,7 +71,7 @@ fn is_answered(path: &Path) -> bool {
 /// Makes the socket; an old one that nobody listens on is removed.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        mosix_sys::modes::create_public_dirs(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     if path.exists() {
         if is_answered(path) {
@@ -85,28 +86,22 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener> {
 
 /// Serves clients until the daemon ends.
 pub(crate) async fn serve(daemon: Rc<Daemon>, listener: UnixListener) {
-    let clients = std::sync::Arc::new(Semaphore::new(MAX_CLIENTS));
+    let mut quotas = Quotas::default();
     loop {
-        let Ok(permit) = clients.clone().acquire_owned().await else { return };
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let daemon = daemon.clone();
-                tokio::task::spawn_local(async move {
-                    if let Err(error) = client(&daemon, stream, permit).await {
-                        tracing::debug!("control: {error:#}");
-                    }
-                });
+        let stream = mosix_protocol::streams::accept(&listener).await;
+        let Ok(peer) = stream.peer_cred() else { continue };
+        let Some(quota) = quotas.connect(peer.uid()) else { continue };
+        let daemon = daemon.clone();
+        tokio::task::spawn_local(async move {
+            if let Err(error) = client(&daemon, stream, peer, &quota).await {
+                tracing::debug!("control: {error:#}");
             }
-            Err(error) => {
-                tracing::warn!("control socket: {error}");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
+        });
     }
 }
 
-async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaphorePermit) -> Result<()> {
-    let client = stream.peer_cred()?;
+async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, client: UCred, quota: &Quota) -> Result<()> {
+    let permit = quota.requests.acquire().await?;
     let (reader, mut writer) = stream.split();
     let mut line = Vec::new();
     let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES as u64));
@@ -114,7 +109,7 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaph
     if let Ok(invocation) = serde_json::from_slice(&line) {
         // Procedures have the same bound as calls about jobs.
         drop(permit);
-        return match jobs::invoke(daemon, client, invocation).await {
+        return match jobs::invoke(daemon, client, quota, invocation).await {
             Ok(output) => write(&mut writer, &Return::from(output)).await,
             Err(error) => write(&mut writer, &jobs::failure(error)).await,
         };
@@ -123,9 +118,12 @@ async fn client(daemon: &Rc<Daemon>, mut stream: UnixStream, permit: OwnedSemaph
     if matches!(request, Ok(Request::Renew)) && client.uid() == 0 {
         return renewal::renew(daemon, Some(stream)).await;
     }
-    // These wait for output, and have a bound of their own.
-    let _permit = (!matches!(request, Ok(Request::Jobs { .. }))).then_some(permit);
     let reply = match request {
+        Ok(Request::Jobs { node, call }) => {
+            // These wait for output, and have a bound of their own.
+            drop(permit);
+            Ok(jobs::answer_client(daemon, client, quota, node, call).await)
+        }
         Ok(request) => answer(daemon, client, request, &mut writer).await,
         Err(error) => Err(anyhow!("not understood: {error}; are mosixctl and mosixd of the same version?")),
     };
@@ -153,7 +151,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
     | Request::SetCheckpoints(Plan { pid, .. }) = &request
         && let Some(control) = daemon.older.in_charge(*pid)
     {
-        if matches!(request, Request::Migrate { .. }) {
+        if matches!(request, Request::Migrate { .. } | Request::Explain { .. }) {
             may_move(daemon, uid, *pid)?;
         }
         return older::pass_on(&control, &request, writer).await;
@@ -165,7 +163,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
         Request::Explain { pid, cases } => explain(daemon, uid, pid, cases).await,
         Request::Stats => Ok(Reply::Stats(report::stats(daemon))),
         Request::Events(query) => {
-            let Found { events, has_more, last } = daemon.recorder.find(query).await;
+            let Found { events, has_more, last } = daemon.recorder.find(query, Reader::User(uid)).await;
             Ok(Reply::Events { events, has_more, last })
         }
         Request::Doctor => Ok(Reply::Diagnosis { checks: doctor::examine(daemon).await? }),
@@ -194,7 +192,7 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             Ok(Reply::Done)
         }
         Request::Stance { stance } => set_stance(daemon, uid, stance).map(|()| Reply::Done),
-        Request::Jobs { node, call } => Ok(jobs::answer_client(daemon, client, node, call).await),
+        Request::Jobs { .. } => bail!("a call about jobs needs a connection of its own"),
         Request::Rules => rules::list(&daemon.rules),
         Request::SetRule(order) => rules::set(&daemon.rules, uid, order).await,
         Request::RemoveRules { ids } => rules::remove(&daemon.rules, uid, &ids).await,
@@ -222,8 +220,8 @@ async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &m
             };
             Ok(saved.map_or_else(not_saved, Reply::Saved))
         }
-        Request::SetCheckpoints(plan) => checkpoints::begin(&daemon.checkpoints, uid, plan).await,
-        Request::Checkpoints => Ok(checkpoints::list(&daemon.checkpoints)),
+        Request::SetCheckpoints(plan) => checkpoints::begin(&daemon.checkpoints, uid, plan).await.inspect(|_| daemon.jobs.watch()),
+        Request::Checkpoints => Ok(checkpoints::list(&daemon.checkpoints, uid)),
         Request::EndCheckpoints { pid } => checkpoints::end(&daemon.checkpoints, uid, pid).await,
         // The client's connection is needed for it.
         Request::Renew => bail!("only root may replace the daemon"),
@@ -271,6 +269,7 @@ fn set_stance(daemon: &Daemon, uid: u32, stance: Stance) -> Result<()> {
     }
     daemon.save_orders();
     daemon.scheduler.wake();
+    daemon.sleep.wake();
     if stance == Stance::Open {
         daemon.jobs.node_has_opened();
     }
@@ -285,13 +284,16 @@ fn may_move(daemon: &Daemon, uid: u32, pid: i32) -> Result<()> {
     Ok(())
 }
 
-/// Who owns the process has its memory looked at for it; others are told what is known.
+/// The reasons name files, and finding them stops the process for a moment.
 async fn explain(daemon: &Rc<Daemon>, uid: u32, pid: i32, with_cases: bool) -> Result<Reply> {
-    let mut explained = explain::explain(&daemon.scheduler, pid, with_cases).await?;
+    if uid != 0 {
+        let owner = daemon.shims.owner(pid).with_context(|| ProcessError(format!("there is no process {pid} here")))?;
+        ensure!(uid == owner, ProcessError(format!("process {pid} belongs to user {owner}: only that user and root may examine it")));
+    }
+    let mut explained = explain::explain(&daemon.scheduler, pid, Reader::User(uid), with_cases).await?;
     explained.rules = rules::in_words(&daemon.rules, pid);
     if explained.node == daemon.node.identity.name() {
-        let may_look = uid == 0 || daemon.shims.owner(pid) == Some(uid);
-        explained.memory = writes::row(&daemon.scheduler, pid, may_look).await;
+        explained.memory = writes::row(&daemon.scheduler, pid).await;
     }
     Ok(Reply::Explained(explained))
 }

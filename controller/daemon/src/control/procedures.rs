@@ -9,7 +9,7 @@ use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
 use mosix_wire::control::Stance;
 use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{CommonFeatures, Invocation, OrderedStance, Ping, Procedure, Releases, ReplaceKey};
+use mosix_wire::procedure::{CommonFeatures, FreezeGuests, Invocation, OrderedStance, Ping, Procedure, Releases, ReplaceKey};
 use mosix_wire::users::{ListHome, ListHomes, Usage};
 use serde_json::Value;
 
@@ -35,6 +35,7 @@ pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: In
             };
             run(arguments, async |_: OrderedStance| Ok(stance)).await
         }
+        FreezeGuests::NAME => run(arguments, async |FreezeGuests| daemon.sleep.freeze(caller.uid).await).await,
         Drain::NAME => run(arguments, async |options| drain(&daemon.jobs, caller, options).await).await,
         AtHome::NAME => run(arguments, async |AtHome(request)| super::at_home::answer(daemon, caller.uid, request).await).await,
         IsDrained::NAME => run(arguments, async |IsDrained| Ok(overview::is_drained(&daemon.jobs))).await,

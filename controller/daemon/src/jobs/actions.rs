@@ -19,11 +19,14 @@ use super::{Caller, Jobs, blocking, directories, resumption};
 
 /// Longest wait within one call.
 const POLL: Duration = Duration::from_secs(10);
+/// How long a change waits for a job that is busy.
+const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action) -> Result<Answer> {
-    let is_change = matches!(action, Action::Resume { .. } | Action::Signal { .. } | Action::Remove);
     let Some(job) = find(jobs, caller, name).await? else { return Ok(Answer::Absent) };
-    let claim = is_change.then(|| jobs.claim(name)).transpose()?;
+    // The stand-ins of a pipeline pass their signals on at the same time, and a job that cannot resume is tried again and again.
+    let is_change = matches!(action, Action::Resume { .. } | Action::Signal { .. } | Action::Remove);
+    let claim = if is_change { Some(jobs.claim_within(name, CLAIM_WAIT).await?) } else { None };
     match action {
         Action::Wait => await_news(jobs, &job, u64::MAX).await?,
         Action::Read { from: Some(from), waits, consumes } => {
@@ -97,25 +100,26 @@ async fn read(jobs: &Jobs, job: &Job, from: Option<u64>) -> Result<Answer> {
     .await
 }
 
+/// Signals all processes of a running job that belong to its user, or only its `root`.
+pub(super) fn signal_processes(job: &Job, table: &Table, signal: Signal, root: Option<i32>) -> Result<()> {
+    let keeper = job.keeper().with_context(|| format!("job {} has ended", job.record.name))?;
+    let own = table.trees(&table.children(keeper)).into_iter().filter(|pid| table.owner(*pid) == Some(job.record.uid));
+    let own: Vec<i32> = own.filter(|pid| root.is_none() || mosix_sys::procfs::innermost_pid(*pid) == root).collect();
+    let targets = if root.is_some() { own } else { table.kill_targets(&own) };
+    // Some exit meanwhile.
+    for target in targets.into_iter().map(Pid::from_raw) {
+        if kill(target, signal).is_ok() && [Signal::SIGTERM, Signal::SIGHUP].contains(&signal) {
+            // As a shell does, since a stopped process would not take it.
+            let _ = kill(target, Signal::SIGCONT);
+        }
+    }
+    Ok(())
+}
+
 async fn signal(job: &mut Job, signal: Signal, root: Option<i32>) -> Result<()> {
     let name = job.record.name.clone();
     match job.state() {
-        State::Running => {
-            blocking(job, move |job| {
-                let (keeper, table) = (job.keeper().with_context(|| format!("job {name} has ended"))?, Table::read(None)?);
-                let own = table.trees(&table.children(keeper)).into_iter().filter(|pid| table.owner(*pid) == Some(job.record.uid));
-                let own = own.filter(|pid| root.is_none() || mosix_sys::procfs::innermost_pid(*pid) == root);
-                // Some exit meanwhile.
-                for pid in own.map(Pid::from_raw) {
-                    if kill(pid, signal).is_ok() && [Signal::SIGTERM, Signal::SIGHUP].contains(&signal) {
-                        // As a shell does, since a stopped process would not take it.
-                        let _ = kill(pid, Signal::SIGCONT);
-                    }
-                }
-                Ok(())
-            })
-            .await
-        }
+        State::Running => blocking(job, move |job| signal_processes(&job, &Table::read(None)?, signal, root)).await,
         State::Parked if signal == Signal::SIGKILL => {
             job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
             blocking(job, |Job { folder, record }| {

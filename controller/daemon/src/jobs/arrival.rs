@@ -12,7 +12,7 @@ use mosix_transfer::admitted::Admitted;
 use mosix_wire::format::bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
-use tokio::sync::MutexGuard;
+use tokio::sync::OwnedMutexGuard;
 
 use super::disk::Job;
 use super::peers::{self, Offer};
@@ -56,7 +56,7 @@ pub(crate) async fn receive(jobs: &Jobs, peer: &str, Offer { record, files }: Of
         let mut job = admit(jobs, record, &files).await?;
         let mut turn = None;
         match take(jobs, (peer, &mut job), &files, stream, &mut turn).await {
-            Ok(()) => jobs.note(&job.record.name, &format!("was handed over by {peer}")),
+            Ok(()) => jobs.note(&job.record, &format!("was handed over by {peer}")),
             Err(error) if *job.state() == State::Arriving => return drop_offer(&mut job).await.and(Err(error)),
             Err(error) => return Err(error),
         }
@@ -89,12 +89,12 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
 }
 
 /// `turn` gets the right to unpack directories, which the caller keeps until a failure is undone.
-async fn take<'a>(
-    jobs: &'a Jobs,
+async fn take(
+    jobs: &Jobs,
     (peer, job): (&str, &mut Job),
     files: &[(String, u64)],
     stream: &mut UnixStream,
-    turn: &mut Option<MutexGuard<'a, ()>>,
+    turn: &mut Option<OwnedMutexGuard<()>>,
 ) -> Result<()> {
     peers::reply(stream, async { Ok(()) }).await?;
     for (name, size) in files {
@@ -111,7 +111,8 @@ async fn take<'a>(
         .await?;
         check_privileges(jobs, peer, job, &layout).await?;
         if !layout.archives.is_empty() {
-            *turn = Some(jobs.unpacking.lock().await);
+            let of_user = jobs.unpacking.borrow_mut().entry(layout.uid).or_default().clone();
+            *turn = Some(of_user.lock_owned().await);
         }
         check(jobs, layout.clone(), layout.archived()).await?;
         directories::receive(jobs, job).await?;

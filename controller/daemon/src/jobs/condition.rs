@@ -30,6 +30,7 @@ impl Condition {
         let progress = job.folder.progress()?;
         let condition = match job.state() {
             State::Running if job.status(&progress).is_some() => Self::Ended,
+            State::Running if !has_keeper && job.record.error.is_none() && super::start::is_due_again(job)? => Self::Moving,
             State::Running if !has_keeper => Self::Lost,
             State::Running if job.is_disk_full() => Self::WaitsForDisk,
             State::Running if is_log_full(job, output_limit)? => Self::WaitsForReader,
@@ -60,6 +61,8 @@ impl Condition {
             (Self::Parked, _) if job.record.resumes_after.is_some() => "until the next boot, or `node open`",
             (Self::CannotResume, _) => job.record.error.as_deref()?,
             (Self::Unconfirmed, State::Leaving(node)) => &format!("{node} has not confirmed the handover"),
+            (Self::Moving, State::Running) => "it is about to start again",
+            (Self::Lost, _) if job.record.error.is_some() => job.record.error.as_deref()?,
             (Self::Lost, _) if job.folder.images().exists() => {
                 "its keeper died while it resumed: `mosixctl resume --force` starts it from its images"
             }

@@ -21,7 +21,7 @@ pub(crate) async fn save(jobs: &Jobs, caller: Caller, subject: Subject, goal: Go
         Subject::Pid(pid) => {
             let processes = Processes::find(caller, Anchor::Member(pid)).await?;
             let keeper = processes.keeper();
-            let job = blocking(&jobs.disk, move |disk| Ok(keeper.and_then(|_| disk.all().into_iter().find(|job| job.keeper() == keeper))));
+            let job = blocking(&jobs.disk, move |disk| Ok(keeper.and_then(|_| disk.live().into_iter().find(|job| job.keeper() == keeper))));
             (job.await?.map(|job| job.record.name), Some(processes))
         }
     };
@@ -106,15 +106,15 @@ async fn of_running<'a>(
             record.taken.push(Taken { dir, time_ms: now_ms(), node: jobs.node.config.name.clone() });
         }
     }
-    let name = record.name.clone();
+    let record = record.clone();
     if let Some(target) = &target {
         hand_over(jobs, saving.prepare_commit(Some(target), Some(upkeep::at_once()))?, target).await?;
     } else {
         let resumes_after = (*goal == Goal::Park { until_boot: true }).then(store::boot);
         saving::commit(jobs, &mut [saving.prepare_commit(None, resumes_after)?]).await?;
-        jobs.note(&name, "is parked");
+        jobs.note(&record, "is parked");
     }
-    Ok(outcome(jobs, JobRow { job: Some(name), ..row }, target))
+    Ok(outcome(jobs, JobRow { job: Some(record.name), ..row }, target))
 }
 
 /// Chooses the directories to take along, and returns the node that is to get the job.

@@ -2,6 +2,7 @@
 //!
 //! A copy that was fetched or handed on stays until its job is removed, or until another handover needs its path.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -21,10 +22,11 @@ use super::{Caller, Jobs, actions, blocking};
 /// Maximum size of the part of an archive in one answer.
 const PART_BYTES: usize = 4 << 20;
 
-/// Held while copies are created, confirmed or removed, because several jobs can name the same path.
-fn lock_copies() -> MutexGuard<'static, ()> {
-    static COPIES: Mutex<()> = Mutex::new(());
-    COPIES.lock().unwrap_or_else(PoisonError::into_inner)
+/// Held while a user's copies are created, confirmed or removed, because several jobs can name the same path.
+fn lock_copies(job: &Job) -> MutexGuard<'static, ()> {
+    static USERS: Mutex<BTreeMap<u32, &'static Mutex<()>>> = Mutex::new(BTreeMap::new());
+    let own = *USERS.lock().unwrap_or_else(PoisonError::into_inner).entry(job.record.uid).or_insert_with(|| Box::leak(Box::default()));
+    own.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn directories(job: &Job) -> impl Iterator<Item = Directory<'_>> {
@@ -49,7 +51,7 @@ fn has_ended(job: &Job) -> bool {
     *job.state() == State::Running && !job.folder.has_keeper()
 }
 
-fn is_active(job: &Job) -> bool {
+pub(super) fn is_active(job: &Job) -> bool {
     job.is_here() && !has_ended(job)
 }
 
@@ -75,7 +77,7 @@ pub(super) async fn originals_on(jobs: &Jobs, node: &str, take: &[PathBuf]) -> R
     if take.is_empty() {
         return Ok(Vec::new());
     }
-    let active: Vec<Job> = blocking(&jobs.disk, |disk| Ok(disk.all().into_iter().filter(is_active).collect())).await?;
+    let active: Vec<Job> = blocking(&jobs.disk, |disk| Ok(disk.live().into_iter().filter(is_active).collect())).await?;
     let is_original = |path: &&PathBuf| active.iter().flat_map(directories).any(|dir| dir.is_from(node) && dir.path() == *path);
     Ok(take.iter().filter(is_original).cloned().collect())
 }
@@ -86,7 +88,7 @@ pub(crate) async fn expect_room(jobs: &Jobs, mut take: Vec<PathBuf>, originals: 
     blocking(&jobs.disk, move |disk| {
         for path in take {
             let Err(occupied) = expect_vacant(&path) else { continue };
-            let all = disk.all();
+            let all = disk.live();
             for job in all.iter().filter(|job| has_ended(job) && copies(job).any(|dir| overlaps(dir.path(), &path))) {
                 expect_fetched(job, "")?;
             }
@@ -116,7 +118,7 @@ pub(super) async fn receive(jobs: &Jobs, job: &Job) -> Result<()> {
     let receiving = blocking(job, move |job| {
         let mut warnings = Vec::new();
         for dir in directories(&job) {
-            let _lock = lock_copies();
+            let _lock = lock_copies(&job);
             if !dir.is_from(this_node(&job)) {
                 make_room(&disk, &job, dir.path())?;
             }
@@ -126,13 +128,13 @@ pub(super) async fn receive(jobs: &Jobs, job: &Job) -> Result<()> {
     });
     let warnings = receiving.await?;
     if let Some(first) = warnings.first() {
-        jobs.note(&job.record.name, &format!("has returned its files (warning 1 of {}): {first}", warnings.len()));
+        jobs.note(&job.record, &format!("has returned its files (warning 1 of {}): {first}", warnings.len()));
     }
     Ok(())
 }
 
 fn make_room(disk: &Disk, arriving: &Job, path: &Path) -> Result<()> {
-    let all = disk.all();
+    let all = disk.live();
     for job in all.iter().filter(|job| !is_active(job)) {
         for dir in copies(job).filter(|dir| overlaps(dir.path(), path)) {
             if job.record.uid == arriving.record.uid {
@@ -155,7 +157,7 @@ fn remove_if_redundant(all: &[Job], dir: Directory<'_>) -> Result<()> {
 /// Deletes the copies that a failed offer has brought. Blocks, and needs the job's images.
 pub(super) fn withdraw(job: &Job) {
     for dir in copies(job) {
-        let _lock = lock_copies();
+        let _lock = lock_copies(job);
         dir.withdraw().unwrap_or_else(|error| warn(job, &error));
     }
 }
@@ -187,7 +189,7 @@ pub(super) async fn download(jobs: &Jobs, job: Job, path: PathBuf, offset: u64, 
 
 pub(crate) async fn fetched(jobs: &Jobs, caller: Caller, report: Fetched) -> Result<()> {
     blocking(&find(jobs, caller, &report.job).await?, move |job| {
-        let _lock = lock_copies();
+        let _lock = lock_copies(&job);
         report.directories.iter().try_for_each(|(path, is_verified)| directory(&job, path)?.mark_fetched(report.token, *is_verified))
     })
     .await
@@ -220,8 +222,8 @@ async fn forget(jobs: &Jobs, job: &Job) -> Result<()> {
     let disk = jobs.disk.clone();
     blocking(job, move |job| {
         for dir in copies(&job) {
-            let _lock = lock_copies();
-            remove_if_redundant(&disk.all(), dir).unwrap_or_else(|error| warn(&job, &error));
+            let _lock = lock_copies(&job);
+            remove_if_redundant(&disk.live(), dir).unwrap_or_else(|error| warn(&job, &error));
         }
         Ok(())
     })

@@ -1,14 +1,18 @@
 //! `jobs.dir`: a directory for each job, and the bounds on them.
 
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use mosix_config::Config;
 use mosix_keeper::results::Results;
+use mosix_keeper::save::Frozen;
+use mosix_keeper::store::output::{Log, delivered};
 use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Progress, Record, State};
 use mosix_sys::procfs;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -17,16 +21,30 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use super::blocking;
 use crate::peer_stream::is_name;
 
-/// Of one user on one node.
+/// Of one user on one node, without those that have ended.
 const MAX_JOBS: usize = 1000;
 /// Disk space that jobs leave free.
 const RESERVE_BYTES: u64 = 256 << 20;
+/// What the directory and the small files of a job take on disk.
+const RECORD_BYTES: u64 = 32 << 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     dir: PathBuf,
     node: String,
     user_bytes: u64,
+    /// By name. They change no more, so they are read only once.
+    ended: Arc<Mutex<HashMap<String, Ended>>>,
+}
+
+/// A job of which only the record, the status and the output are left.
+#[derive(Debug)]
+struct Ended {
+    uid: u32,
+    created_ms: u64,
+    bytes: u64,
+    /// `attach` has delivered all its output.
+    is_read: bool,
 }
 
 /// A job's directory, and its record as last read or written.
@@ -48,7 +66,7 @@ impl Disk {
     pub(super) fn new(config: &Config) -> Self {
         let dir = config.jobs.dir.clone().unwrap_or_else(|| mosix_config::persistent_dir().join("jobs"));
         let dir = std::path::absolute(&dir).unwrap_or(dir).join(&config.name);
-        Self { dir, node: config.name.clone(), user_bytes: config.checkpoints.user_mib.saturating_mul(1 << 20) }
+        Self { dir, node: config.name.clone(), user_bytes: config.checkpoints.user_mib.saturating_mul(1 << 20), ended: Arc::default() }
     }
 
     fn folder(&self, name: &str) -> Result<Folder> {
@@ -65,13 +83,59 @@ impl Disk {
         self.scan().0
     }
 
-    /// The same, and the others.
+    /// The same, without most of those that have ended.
+    pub(super) fn live(&self) -> Vec<Job> {
+        self.scan_live().0
+    }
+
+    /// The jobs with an intact record, and the others.
     pub(super) fn scan(&self) -> (Vec<Job>, Vec<Damaged>) {
+        self.read(self.names())
+    }
+
+    /// The same, without the [`Self::ended_names`].
+    pub(super) fn scan_live(&self) -> (Vec<Job>, Vec<Damaged>) {
+        let mut names = self.names();
+        self.ended().retain(|name, _| names.remove(name));
+        let (mut intact, damaged) = self.read(names);
+        intact.retain(|job| Ended::of(job).map(|ended| self.ended().insert(job.record.name.clone(), ended)).is_none());
+        (intact, damaged)
+    }
+
+    /// The jobs that the last [`Self::scan_live`] has left out.
+    pub(super) fn ended_names(&self) -> Vec<String> {
+        self.ended().keys().cloned().collect()
+    }
+
+    /// The ended jobs of a user that exceed the quota: first those whose output has been read, then the oldest.
+    pub(super) fn surplus(&self, user: u32) -> Vec<Job> {
+        let names: Vec<String> = {
+            let ended = self.ended();
+            let mut own: Vec<_> = ended.iter().filter(|(_, job)| job.uid == user && user != 0).collect();
+            let mut bytes: u64 = own.iter().map(|(_, job)| job.bytes).sum();
+            own.retain(|_| bytes > self.user_bytes);
+            own.sort_by_key(|(_, job)| (!job.is_read, job.created_ms));
+            let is_over = |(_, job): &(_, &Ended)| (bytes > self.user_bytes).then(|| bytes -= job.bytes).is_some();
+            own.into_iter().take_while(is_over).map(|(name, _)| name.clone()).collect()
+        };
+        self.read(names).0
+    }
+
+    fn ended(&self) -> MutexGuard<'_, HashMap<String, Ended>> {
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn names(&self) -> HashSet<String> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_file()));
+        directories.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    }
+
+    fn read(&self, names: impl IntoIterator<Item = String>) -> (Vec<Job>, Vec<Damaged>) {
         let mut intact = Vec::new();
         let mut damaged = Vec::new();
-        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let folder = Folder(entry.path());
+        for name in names {
+            let folder = Folder(self.dir.join(&name));
             match folder.record() {
                 Ok(Some(record)) => intact.push(Job { folder, record }),
                 Ok(None) if folder.images().exists() || folder.has_keeper() => {
@@ -106,6 +170,7 @@ impl Disk {
 
     pub(super) fn create(&self, record: Record) -> Result<Job> {
         let folder = self.folder(&record.name)?;
+        self.ended().remove(&record.name);
         self.make(&folder.0)?.sync_all()?;
         folder.set_record(&record)?;
         Ok(Job { folder, record })
@@ -118,10 +183,10 @@ impl Disk {
         if user == 0 {
             return Ok(free);
         }
-        let own: Vec<Job> = self.all().into_iter().filter(|job| job.record.uid == user).collect();
-        ensure!(own.len() < MAX_JOBS, "user {user} has {MAX_JOBS} jobs on {}: remove some with `mosixctl jobs --remove`", self.node);
-        let files = own.iter().flat_map(|job| [job.folder.0.clone(), job.folder.images()]).flat_map(fs::read_dir).flatten();
-        Ok(free.min(self.user_bytes.saturating_sub(files.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum())))
+        let own: Vec<Job> = self.live().into_iter().filter(|job| job.record.uid == user).collect();
+        let active = own.iter().filter(|job| super::directories::is_active(job)).count();
+        ensure!(active < MAX_JOBS, "user {user} has {MAX_JOBS} running or parked jobs on {}: wait until some have ended", self.node);
+        Ok(free.min(self.user_bytes.saturating_sub(own.iter().map(Job::bytes).sum())))
     }
 
     pub(super) fn expect_persistent(&self) -> Result<()> {
@@ -131,7 +196,27 @@ impl Disk {
     }
 }
 
+impl Ended {
+    fn of(job: &Job) -> Option<Self> {
+        let Job { folder, record } = job;
+        let has_status = *job.state() == State::Running && !folder.has_keeper() && job.status(&folder.progress().ok()?).is_some();
+        let is_settled = || record.taken.is_empty() && !folder.images().exists() && Frozen::load(folder).is_ok_and(|it| it.is_none());
+        (has_status && is_settled() && !super::protection::is_suspended(folder)).then(|| Self {
+            uid: record.uid,
+            created_ms: record.created_ms,
+            bytes: job.bytes() + RECORD_BYTES,
+            is_read: Log::open(folder).is_ok_and(|log| delivered(folder) >= log.end),
+        })
+    }
+}
+
 impl Job {
+    /// The size of its files and images.
+    fn bytes(&self) -> u64 {
+        let files = [self.folder.0.clone(), self.folder.images()].into_iter().flat_map(fs::read_dir).flatten();
+        files.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum()
+    }
+
     fn read(folder: Folder) -> Result<Option<Self>> {
         Ok(folder.record()?.map(|record| Self { folder, record }))
     }

@@ -110,7 +110,7 @@ async fn resolve(jobs: &Jobs, job: &mut Job, verdict: Verdict) -> Result<()> {
     }
     job.enter(job.record.ledger.resolve(verdict)).await?;
     if let State::Left(node) = job.state() {
-        jobs.note(&job.record.name, &format!("was handed over to {node}"));
+        jobs.note(&job.record, &format!("was handed over to {node}"));
     }
     Ok(())
 }

@@ -30,6 +30,7 @@ fn stored_row(job: &Job, output_limit: u64) -> Result<JobRow> {
         job: Some(record.name.clone()),
         uid: record.uid,
         command: record.command.clone(),
+        program: record.program.clone(),
         pid: first_process(&job.folder),
         state: condition.state(),
         note: condition.note(job),
@@ -84,7 +85,8 @@ pub(crate) async fn list(jobs: &Jobs, caller: Caller) -> Result<Answer> {
     rows.extend(damaged(jobs, caller).await?);
     for (pid, process) in jobs.shims.processes().iter().filter(|(pid, it)| it.root == **pid && it.node != jobs.node.id()) {
         if caller.may_use(process.uid) && rows.iter().all(|row| row.pid != Some(*pid)) {
-            rows.push(located(jobs, JobRow { uid: process.uid, command: process.comm.clone(), pid: Some(*pid), ..JobRow::default() }));
+            let (command, program) = (process.comm.clone(), process.comm.clone());
+            rows.push(located(jobs, JobRow { uid: process.uid, command, program, pid: Some(*pid), ..JobRow::default() }));
         }
     }
     Ok(Answer::Jobs(rows))

@@ -30,16 +30,21 @@ pub(crate) mod peers;
 pub(crate) mod protection;
 mod resumption;
 mod saving;
+mod sessions;
+pub(crate) mod shutdown;
 pub(crate) mod start;
 mod tasks;
 pub(crate) mod upkeep;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use disk::Disk;
+use mosix_keeper::store::Record;
 use mosix_protocol::local::MoveError;
 use mosix_scheduler::{Node, Scheduler};
 use tokio::sync::{Mutex, Notify};
@@ -62,8 +67,8 @@ pub(crate) struct Jobs {
     busy: RefCell<BTreeSet<String>>,
     /// PID and start time of the living processes that were brought home to be saved. They stay jobs for a drain, whoever owns them.
     gathered: RefCell<BTreeSet<(i32, u64)>>,
-    /// Held by an offer that brings directories, because a failed one empties them.
-    unpacking: Mutex<()>,
+    /// By user: held by an offer that brings directories, because a failed one empties them.
+    unpacking: RefCell<BTreeMap<u32, Arc<Mutex<()>>>>,
     /// Held by a drain.
     draining: Mutex<()>,
     /// A claim has ended.
@@ -72,6 +77,11 @@ pub(crate) struct Jobs {
     due: Notify,
     /// Since the last round of [`upkeep`].
     has_opened: Cell<bool>,
+    /// [`upkeep`] has rounds every few seconds, because jobs run.
+    is_watching: Cell<bool>,
+    /// Begins those rounds.
+    has_started: Notify,
+    sessions: sessions::Sessions,
 }
 
 /// Who asks.
@@ -111,11 +121,14 @@ impl Jobs {
             disk: Disk::new(&scheduler.node.config),
             busy: RefCell::default(),
             gathered: RefCell::default(),
-            unpacking: Mutex::default(),
+            unpacking: RefCell::default(),
             draining: Mutex::default(),
             changed: Notify::new(),
             due: Notify::new(),
             has_opened: Cell::new(false),
+            is_watching: Cell::new(false),
+            has_started: Notify::new(),
+            sessions: sessions::Sessions::default(),
         }
     }
 
@@ -125,10 +138,27 @@ impl Jobs {
         self.due.notify_one();
     }
 
+    /// A job has begun to run.
+    pub(crate) fn watch(&self) {
+        if !self.is_watching.replace(true) {
+            self.has_started.notify_one();
+        }
+    }
+
     fn claim(&self, name: &str) -> Result<Claim<'_>> {
         let is_free = self.busy.borrow_mut().insert(name.to_owned());
         ensure!(is_free, MoveError::transient(format!("job {name} is being saved or resumed: try again")));
         Ok(Claim { jobs: self, name: name.to_owned() })
+    }
+
+    async fn claim_within(&self, name: &str, patience: Duration) -> Result<Claim<'_>> {
+        let freed = async {
+            while self.is_busy(name) {
+                self.changed.notified().await;
+            }
+        };
+        let _ = tokio::time::timeout(patience, freed).await;
+        self.claim(name)
     }
 
     fn is_busy(&self, name: &str) -> bool {
@@ -136,10 +166,10 @@ impl Jobs {
     }
 
     /// For the log and `mosixctl events`.
-    fn note(&self, name: &str, what: &str) {
-        let text = format!("job {name} {}", mosix_wire::format::clean(what));
+    fn note(&self, job: &Record, what: &str) {
+        let text = format!("job {} {}", job.name, mosix_wire::format::clean(what));
         tracing::info!("{text}");
-        self.scheduler.remember("job", None, text);
+        self.scheduler.remember_for(Some(job.uid), "job", None, text);
     }
 }
 

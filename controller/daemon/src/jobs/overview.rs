@@ -38,10 +38,11 @@ pub(crate) async fn by_condition(jobs: &Jobs) -> Result<BTreeMap<Condition, Vec<
     let limit = tasks::output_bytes(jobs);
     let were_busy = jobs.busy.borrow().clone();
     let found = read_disk(jobs, move |disk| {
-        let (intact, damaged) = disk.scan();
+        let (intact, damaged) = disk.scan_live();
         let condition = |job: &Job| Condition::read(job, limit).map_or(Condition::Damaged, |(condition, _)| condition);
         let intact = intact.into_iter().filter(Job::is_here).map(|job| (condition(&job), job.record.name));
-        intact.chain(damaged.into_iter().map(|job| (Condition::Damaged, job.name))).collect::<Vec<_>>()
+        let ended = disk.ended_names().into_iter().map(|name| (Condition::Ended, name));
+        intact.chain(ended).chain(damaged.into_iter().map(|job| (Condition::Damaged, job.name))).collect::<Vec<_>>()
     });
     let mut names = BTreeMap::<_, Vec<_>>::new();
     for (condition, name) in found.await? {
@@ -55,7 +56,7 @@ pub(crate) async fn by_condition(jobs: &Jobs) -> Result<BTreeMap<Condition, Vec<
 
 /// The running jobs that were started on other nodes.
 pub(crate) async fn guests(jobs: &Jobs) -> Result<Vec<GuestRow>> {
-    let mut rows: Vec<GuestRow> = read_disk(jobs, |disk| disk.all().iter().filter_map(guest_row).collect()).await?;
+    let mut rows: Vec<GuestRow> = read_disk(jobs, |disk| disk.live().iter().filter_map(guest_row).collect()).await?;
     rows.retain(|row| row.home != jobs.node.config.name);
     Ok(rows)
 }

@@ -96,7 +96,7 @@ async fn reinstate(jobs: &Jobs, job: &Job) -> Result<()> {
     let Some(running) = blocking(job, |job| find_running(&job)).await? else { return Ok(()) };
     for (pid, schedule) in running {
         match jobs.checkpoints.reinstate(schedule, pid).await {
-            Ok(dir) => jobs.note(&job.record.name, &format!("continues the periodic checkpoints of process {pid} in {}", dir.display())),
+            Ok(dir) => jobs.note(&job.record, &format!("continues the periodic checkpoints of process {pid} in {}", dir.display())),
             Err(error) => report_loss(jobs, job, &jobs.node.config.name, &error),
         }
     }
@@ -125,7 +125,7 @@ fn find_running(job: &Job) -> Result<Option<Vec<(i32, Schedule)>>> {
 fn report_loss(jobs: &Jobs, job: &Job, home: &str, error: &anyhow::Error) {
     let text =
         format!("cannot continue its periodic checkpoints on {home}: {error:#}. Start them there with `mosixctl checkpoint --every`");
-    jobs.note(&job.record.name, &text);
+    jobs.note(&job.record, &text);
     jobs.checkpoints.set_discontinued(&job.record.name, true);
 }
 

@@ -92,14 +92,14 @@ pub(super) async fn resume_with(jobs: &Jobs, job: &Job, force: bool, company: Co
         stuck.push(name);
     };
     release(jobs, all.iter_mut().map(|saved| &mut saved.job).collect(), keepers).await?;
-    all.iter().for_each(|saved| jobs.note(&saved.job.record.name, "has resumed"));
+    all.iter().for_each(|saved| jobs.note(&saved.job.record, "has resumed"));
     Ok(stuck)
 }
 
 /// Claims the other parked jobs that were saved with this one.
 async fn saved_with<'a>(jobs: &'a Jobs, first: &Saved<'_>) -> Result<Vec<Saved<'a>>> {
     let mut found = Vec::new();
-    for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await? {
+    for job in blocking(&jobs.disk, |disk| Ok(disk.live())).await? {
         let is_candidate = *job.state() == State::Parked && job.record.resumes_after.is_some() && job.record.name != first.job.record.name;
         if is_candidate && Saved::load(&job, None).await.is_ok_and(|other| other.examination.was_saved_with(&first.examination)) {
             let claim = jobs.claim(&job.record.name)?;
@@ -123,7 +123,7 @@ fn take_tied<'a>(first: Saved<'a>, others: &mut Vec<Saved<'a>>) -> Vec<Saved<'a>
 /// Records the reason, and returns the job's name.
 async fn stay_parked(jobs: &Jobs, mut job: Job, why: String) -> Result<String> {
     if job.record.error.as_ref() != Some(&why) {
-        jobs.note(&job.record.name, &format!("stays parked: {why}"));
+        jobs.note(&job.record, &format!("stays parked: {why}"));
         job.record.error = Some(why);
         job.store().await?;
     }
@@ -197,6 +197,7 @@ async fn start_keepers(jobs: &Jobs, all: &[Saved<'_>], places: &[Place]) -> Resu
     let mut keepers = Vec::new();
     for (index, Saved { job, force, .. }) in all.iter().enumerate() {
         let starting = async {
+            jobs.sessions.open(job.record.uid).await;
             let order = keep::Order { epoch: job.record.ledger.epoch, force: *force };
             let sockets = sockets[index].iter().map(AsRawFd::as_raw_fd).collect();
             let mut keeper = Running::start(places[index], JointTask::Keep(tasks::site(jobs)?, job.folder.clone(), order, sockets)).await?;
@@ -216,6 +217,7 @@ pub(super) async fn release(jobs: &Jobs, mut all: Vec<&mut Job>, mut keepers: Ve
     let records: Vec<_> = all.iter().map(|job| (job.folder.clone(), job.record.clone())).collect();
     blocking(&records, |records| store::commit(&records)).await?;
     FailPoint::Running.reach();
+    jobs.watch();
     keepers.iter_mut().for_each(Running::close_input);
     let mut result = Ok(());
     for (job, mut keeper) in all.into_iter().zip(keepers) {

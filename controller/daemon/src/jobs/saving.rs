@@ -11,6 +11,7 @@ use mosix_keeper::links::{self, Examination};
 use mosix_keeper::save::{Frozen, Order};
 use mosix_keeper::store::{self, Ledger, Record, State};
 use mosix_protocol::local::MoveError;
+use mosix_scheduler::process::Process;
 use mosix_sys::fail_point::FailPoint;
 use serde::de::DeserializeOwned;
 
@@ -158,6 +159,7 @@ fn new_record(name: String, processes: &Processes, layout: &Layout) -> Record {
         uid: layout.uid,
         gid: layout.gid,
         command: processes.command.clone(),
+        program: processes.roots.first().and_then(|root| Process::with_pid(*root)).map(|root| root.name).unwrap_or_default(),
         roots: Vec::new(),
         streams: Vec::new(),
         taken: Vec::new(),

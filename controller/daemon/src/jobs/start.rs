@@ -1,4 +1,4 @@
-//! Starts a job under a keeper, for `mosixctl run --detach`, and again after its home went down.
+//! Starts a job under a keeper, for `mosixctl run --detach`, and again after its keeper was lost.
 
 use anyhow::{Context, Result, ensure};
 use mosix_keeper::Place;
@@ -10,12 +10,13 @@ use mosix_wire::jobs::{JobRow, Stream};
 
 use super::disk::Job;
 use super::tasks::{self, Running};
-use super::{Caller, Jobs, blocking, list};
+use super::{Caller, Jobs, blocking, directories, list};
 use crate::checkpoints::now_ms;
 
 pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<JobRow> {
     let (uid, pid) = (caller.uid, caller.pid.context("a job can be started only on its own node")?);
     ensure!(!super::overview::is_drained(jobs) || jobs.rules.ordered() == Stance::Evict, "this node is being drained or stopped");
+    make_room(jobs, uid).await?;
     let prepare = move |disk: super::Disk| {
         let launch = Launch::of_caller(order, uid, pid)?;
         ensure!(disk.room(uid)? > 0, "there is no room for its output: see `mosixctl jobs --remove`, and `checkpoints.user_mib`");
@@ -30,6 +31,7 @@ pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<J
         uid,
         gid: launch.gid(),
         command: launch.command(),
+        program: launch.program(),
         roots: Vec::new(),
         streams: vec![Stream::Stdout, Stream::Stderr],
         taken: Vec::new(),
@@ -48,22 +50,44 @@ pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<J
         let _ = job.remove().await;
         return Err(error);
     }
-    jobs.note(&job.record.name, "was started");
+    jobs.note(&job.record, "was started");
     drop(claim);
+    jobs.watch();
     list::row(jobs, &job).await
 }
 
-/// Whether a job was running when this machine went down, and has a retry left.
+/// Removes the oldest ended jobs of a user, if they take too much space.
+async fn make_room(jobs: &Jobs, uid: u32) -> Result<()> {
+    for job in blocking(&jobs.disk, move |disk| Ok(disk.surplus(uid))).await? {
+        if let Ok(_claim) = jobs.claim(&job.record.name) {
+            directories::expire(jobs, &job).await?;
+            jobs.note(&job.record, "is removed, because the ended jobs of its user exceed `checkpoints.user_mib`");
+        }
+    }
+    Ok(())
+}
+
+/// Whether a job has lost its keeper, for example because this machine went down, and has a retry left.
 pub(super) fn is_due_again(job: &Job) -> Result<bool> {
     let Some(launch) = Launch::load(&job.folder)? else { return Ok(false) };
     let is_lost = *job.state() == State::Running && !job.folder.has_keeper() && job.folder.progress()?.statuses.is_empty();
-    Ok(is_lost && launch.retries() > 0 && launch.has_rebooted() && !job.folder.images().exists())
+    Ok(is_lost && launch.retries() > 0 && !job.folder.images().exists())
 }
 
-/// The caller has claimed the job.
-pub(super) async fn run(jobs: &Jobs, job: &mut Job) -> Result<()> {
+/// Starts a job that [`is_due_again`]. The caller has claimed it.
+pub(super) async fn run_again(jobs: &Jobs, mut job: Job) -> Result<()> {
+    let result = run(jobs, &mut job).await;
+    if let Err(error) = &result {
+        job.record.error = Some(format!("it cannot start again: {error:#}"));
+        job.store().await?;
+    }
+    result
+}
+
+async fn run(jobs: &Jobs, job: &mut Job) -> Result<()> {
+    jobs.sessions.open(job.record.uid).await;
     let mut keeper = Running::start(Place::Node, JointTask::Start(tasks::site(jobs)?, job.folder.clone())).await?;
-    job.record.roots = vec![keeper.answer().await?];
+    (job.record.roots, job.record.error) = (vec![keeper.answer().await?], None);
     job.enter(Ledger { state: State::Running, ..job.record.ledger }).await?;
     keeper.close_input();
     keeper.answer().await

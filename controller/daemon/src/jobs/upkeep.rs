@@ -1,5 +1,6 @@
-//! Brings each job from the state on disk to a lasting one: at the daemon's start, after each save, and once a day.
+//! Brings each job from the state on disk to a lasting one: at the daemon's start, after each save, while jobs run, and once a day.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,6 +9,8 @@ use mosix_keeper::results::Results;
 use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{self, State};
 use mosix_policy::Stance;
+use tokio::task::spawn_local;
+use tokio::time::Instant;
 
 use super::disk::Job;
 use super::resumption::{Company, resume_with};
@@ -16,6 +19,10 @@ use super::{Jobs, arrival, blocking, directories, handover, protection, start, t
 /// The pause after a failure doubles between these. A file system may be mounted late, and another node may be down.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(600);
+/// How long the other jobs wait for one.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The interval at which it is noticed that a keeper has gone.
+const WATCH: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A value of `resumes_after` that is no boot.
@@ -25,23 +32,58 @@ pub(super) fn at_once() -> String {
 
 /// Runs as long as the daemon.
 pub(crate) async fn run(jobs: Rc<Jobs>) {
-    let mut retry = FIRST_RETRY;
+    let (mut retry, mut next_attempt, mut next_expiry) = (FIRST_RETRY, Instant::now(), Instant::now());
     loop {
-        let (mut pause, has_opened) = (DAY, jobs.has_opened.take());
-        let mut stuck = Vec::new();
-        for job in blocking(&jobs.disk, |disk| Ok(disk.all())).await.unwrap_or_default() {
-            if stuck.contains(&job.record.name) {
-                continue;
-            }
-            if let Err(error) = tend(&jobs, job, has_opened, &mut stuck).await {
-                tracing::debug!("{error:#}");
-                jobs.has_opened.update(|again| again || has_opened && jobs.rules.ordered() == Stance::Open);
-                pause = retry;
-            }
+        let may_expire = next_expiry <= Instant::now();
+        if may_expire {
+            next_expiry += DAY;
         }
-        let is_due = tokio::time::timeout(pause, jobs.due.notified()).await.is_ok();
-        retry = if is_due { FIRST_RETRY } else { LAST_RETRY.min(retry * 2) };
+        jobs.is_watching.set(false);
+        let found = blocking(&jobs.disk, move |disk| Ok(if may_expire { disk.all() } else { disk.live() })).await.unwrap_or_default();
+        let (kept, has_loss) = blocking(&found, |found| Ok(survey(&found))).await.unwrap_or_default();
+        if next_attempt <= Instant::now() || may_expire || has_loss {
+            let has_failed = tend_all(&jobs, found).await;
+            next_attempt = Instant::now() + if has_failed { retry } else { DAY };
+            retry = LAST_RETRY.min(retry * 2);
+        }
+        let has_sessions = jobs.sessions.keep_only(kept.iter().copied().chain(jobs.checkpoints.users_with_restarts()).collect()).await;
+        let must_watch = jobs.is_watching.get() || has_sessions || !kept.is_empty();
+        jobs.is_watching.set(must_watch);
+        let next = next_attempt.min(next_expiry).min(Instant::now() + if must_watch { WATCH } else { DAY });
+        tokio::select! {
+            () = jobs.due.notified() => (retry, next_attempt) = (FIRST_RETRY, Instant::now()),
+            () = jobs.has_started.notified() => {}
+            () = tokio::time::sleep_until(next) => {}
+        }
     }
+}
+
+/// The users whose jobs have keepers, and whether a job has just lost its own.
+fn survey(found: &[Job]) -> (BTreeSet<u32>, bool) {
+    let (kept, others): (Vec<&Job>, Vec<&Job>) = found.iter().partition(|job| job.folder.has_keeper());
+    let has_loss = others.iter().any(|job| job.record.error.is_none() && start::is_due_again(job).unwrap_or(false));
+    (kept.iter().map(|job| job.record.uid).collect(), has_loss)
+}
+
+/// Returns whether a job needs another attempt. One whose files do not answer holds up the others only for a while.
+async fn tend_all(jobs: &Rc<Jobs>, found: Vec<Job>) -> bool {
+    let (has_opened, mut has_failed, mut stuck) = (jobs.has_opened.take(), false, Vec::new());
+    for job in found {
+        if stuck.contains(&job.record.name) {
+            continue;
+        }
+        let own = jobs.clone();
+        let tending = spawn_local(async move {
+            let mut stuck = Vec::new();
+            let result = tend(&own, job, has_opened, &mut stuck).await;
+            (result.inspect_err(|error| tracing::debug!("{error:#}")).is_ok(), stuck)
+        });
+        let (is_done, others) = tokio::time::timeout(PATIENCE, tending).await.ok().and_then(Result::ok).unwrap_or_default();
+        stuck.extend(others);
+        has_failed |= !is_done;
+    }
+    jobs.has_opened.update(|again| again || has_failed && has_opened && jobs.rules.ordered() == Stance::Open);
+    has_failed
 }
 
 /// `stuck` gets the names of jobs that could not resume with this one.
@@ -82,7 +124,7 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
             ensure!(stuck.is_empty(), "these jobs stay parked: {}", stuck.join(", "));
             Ok(())
         }
-        State::Running if start::is_due_again(&job)? => start::run(jobs, &mut job).await,
+        State::Running if start::is_due_again(&job)? && !jobs.shims.is_stopping.get() => start::run_again(jobs, job).await,
         State::Running | State::Left(_) | State::Dropped if has_expired(&job, keep) => directories::expire(jobs, &job).await,
         _ => Ok(()),
     }

@@ -18,7 +18,12 @@ pub(super) fn forget(daemon: &Rc<Daemon>, shim: &Rc<Shim>) {
             if process.has_left(daemon.node.id()) {
                 const WHY: &str = "mosix-shim, which carried it, has ended";
                 tracing::error!(pid, "{} is lost: {WHY}", process.comm);
-                daemon.scheduler.remember("lost", Some(pid as u64), format!("{} of user {}: {WHY}", process.comm, process.uid));
+                daemon.scheduler.remember_for(
+                    Some(process.uid),
+                    "lost",
+                    Some(pid as u64),
+                    format!("{} of user {}: {WHY}", process.comm, process.uid),
+                );
             }
             // If it is away it may run on for so long.
             checkpoints::lost(&daemon.checkpoints, pid as u64, daemon.node.config.lease().home());
@@ -57,6 +62,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Progress { id, stage } => shims.tell_stage(id, stage),
         FromShim::Moved { id, moved } => shims.answer_migration(id, Ok(*moved)),
         FromShim::Stayed { id, error } => shims.answer_migration(id, Err(error)),
+        FromShim::Confirmed { id } => shims.answer_confirmation(id),
         FromShim::Examined { id, checks } => shims.answer_examination(id, checks),
         FromShim::Saved { id, result } => shims.answer_checkpoint(id, result.map_err(|why| MoveError::decode(&why))),
 

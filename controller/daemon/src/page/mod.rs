@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use history::{History, STEP};
-use mosix_wire::events::{Event, Query, What};
+use mosix_wire::events::{Event, Query, Reader, What};
 use mosix_wire::users::Home;
 use mosix_wire::view::View;
 use mosix_wire::words::sentence;
@@ -90,7 +90,7 @@ impl Page {
         }
         let after = request.query.strip_prefix("after=").and_then(|number| number.parse().ok());
         self.daemon.older.refresh().await;
-        let found = self.daemon.recorder.find(Query { after, details: true, limit: LOOKED_AT, ..Query::default() }).await;
+        let found = self.daemon.recorder.find(Query { after, details: true, limit: LOOKED_AT, ..Query::default() }, Reader::Anybody).await;
         let homes = homes::all(&self.daemon).await;
         let history = self.history.borrow();
         state(view(&self.daemon), homes, found, after.is_none().then_some(&history))

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mosix_config::Config;
-use mosix_wire::events::{Event, Query, What};
+use mosix_wire::events::{Event, Query, Reader, What};
 use mosix_wire::recording;
 use mosix_wire::view::View;
 use replay::Replay;
@@ -45,8 +45,8 @@ pub(crate) struct Recorder {
     replay: Option<Replay>,
     /// Number of the last event that it has.
     replayed: Cell<u64>,
-    /// Reasons of moves that this node wants, by the number of the request.
-    reasons: RefCell<VecDeque<(u64, String)>>,
+    /// Reasons of moves that this node wants, by the number of the request, each with whether it is public.
+    reasons: RefCell<VecDeque<(u64, (String, bool))>>,
     repeats: RefCell<Repeats>,
 }
 
@@ -69,7 +69,7 @@ impl Recorder {
     pub(crate) fn open(config: &Config) -> Self {
         let folder = service::folder(config);
         let replay_bytes = config.events.replay_mib << 20;
-        let replay = (replay_bytes > 0).then(|| Replay::start(Segments::new(folder.join(recording::FOLDER), replay_bytes))).flatten();
+        let replay = (replay_bytes > 0).then(|| Replay::start(Segments::public(folder.join(recording::FOLDER), replay_bytes))).flatten();
         Self { replay, ..Self::in_folder(folder.join("events"), config.events.size_mib << 20) }
     }
 
@@ -105,14 +105,22 @@ impl Recorder {
         recent.push_back(event);
     }
 
-    /// The cluster looks like this now: for `mosixctl top --replay`.
+    /// The cluster looks like this now: for `mosixctl top --replay`, whose files all users can read.
     fn show(&self, view: View) {
         let Some(replay) = &self.replay else { return };
         let recent = self.recent.borrow();
         let news = recent.iter().filter(|event| event.seq > self.replayed.get() && !event.is_detail());
-        if replay.show(now_ms(), view, news.cloned().collect()) {
+        if replay.show(now_ms(), view, news.filter_map(|event| event.clone().shown_to(Reader::Anybody)).collect()) {
             self.replayed.set(self.last.get());
         }
+    }
+
+    fn keep_reason(&self, request: u64, why: String, is_public: bool) {
+        let mut reasons = self.reasons.borrow_mut();
+        if reasons.len() >= MAX_REASONS {
+            reasons.pop_front();
+        }
+        reasons.push_back((request, (why, is_public)));
     }
 
     /// Takes what a shim tells of a move. The reason is known where it was decided.
@@ -122,10 +130,10 @@ impl Recorder {
         drop(reasons);
         match &mut event.what {
             What::MoveBegan(of) | What::Moved { of, .. } | What::MoveFailed { of, .. } => {
-                let of_shim = Some(std::mem::take(&mut of.why)).filter(|why| !why.is_empty());
-                of.why = of_shim.or(known).unwrap_or_else(|| format!("requested by {}", of.from));
+                let of_shim = Some(std::mem::take(&mut of.why)).filter(|why| !why.is_empty()).map(|why| (why, false));
+                (of.why, of.is_why_public) = of_shim.or(known).unwrap_or_else(|| (format!("requested by {}", of.from), true));
             }
-            What::Left(of) => of.why = known.unwrap_or_default(),
+            What::Left(of) => (of.why, of.is_why_public) = known.unwrap_or_default(),
             _ => {}
         }
         self.keep(event);
@@ -144,7 +152,7 @@ impl Recorder {
     }
 
     /// Looks through the record.
-    pub(crate) async fn find(&self, mut query: Query) -> Found {
+    pub(crate) async fn find(&self, mut query: Query, reader: Reader) -> Found {
         query.limit = query.limit.clamp(1, MAX_ANSWER);
         let last = self.last.get();
         // The record was begun anew since.
@@ -153,13 +161,14 @@ impl Recorder {
         let wanted = query.limit + 1;
         let (mut events, oldest) = {
             let recent = self.recent.borrow();
-            let selected: Vec<Event> = recent.iter().rev().filter(|event| query.selects(event)).take(wanted).cloned().collect();
+            let selected = recent.iter().rev().filter(|event| query.selects(event));
+            let selected: Vec<Event> = selected.filter_map(|event| event.clone().shown_to(reader)).take(wanted).collect();
             (selected, recent.front().map_or(last + 1, |event| event.seq))
         };
         let is_in_memory = events.len() == wanted || query.after.is_some_and(|after| after + 1 >= oldest);
         if let Some((dir, _)) = self.disk.as_ref().filter(|_| !is_in_memory) {
             let (dir, query, missing) = (dir.clone(), query.clone(), wanted - events.len());
-            events.extend(spawn_blocking(move || segments::read(&dir, oldest, missing, &query)).await.unwrap_or_default());
+            events.extend(spawn_blocking(move || segments::read(&dir, oldest, missing, &query, reader)).await.unwrap_or_default());
         }
         let has_more = events.len() == wanted;
         events.truncate(query.limit);
@@ -170,21 +179,21 @@ impl Recorder {
 
 impl mosix_scheduler::Recorder for Recorder {
     /// Records only decisions that say more than the move that follows from them.
-    fn decided(&self, rule: &str, pid: Option<i32>, text: &str) {
+    fn decided(&self, rule: &str, pid: Option<i32>, uid: Option<u32>, text: &str) {
         if matches!(rule, "none" | "moved" | "placed") {
             return;
         }
         if let Some(more) = self.repeats.borrow_mut().take(rule, pid, Instant::now()) {
-            self.note(What::Decision { rule: rule.to_owned(), pid, text: text.to_owned(), more });
+            self.note(What::Decision { rule: rule.to_owned(), pid, uid, text: text.to_owned(), more });
         }
     }
 
     fn because(&self, request: u64, why: String) {
-        let mut reasons = self.reasons.borrow_mut();
-        if reasons.len() >= MAX_REASONS {
-            reasons.pop_front();
-        }
-        reasons.push_back((request, why));
+        self.keep_reason(request, why, true);
+    }
+
+    fn privately_because(&self, request: u64, why: String) {
+        self.keep_reason(request, why, false);
     }
 }
 
@@ -223,6 +232,8 @@ impl Repeats {
 mod tests {
     use super::*;
 
+    const ROOT: Reader = Reader::User(0);
+
     fn query(limit: usize) -> Query {
         Query { limit, details: true, ..Query::default() }
     }
@@ -246,12 +257,12 @@ mod tests {
         let second = Recorder::in_folder(dir.path().into(), 1 << 20);
         second.note(What::Started { version: "2".into() });
         second.flush();
-        let found = second.find(query(3)).await;
+        let found = second.find(query(3), ROOT).await;
         assert_eq!((seqs(&found), found.has_more, found.last), (vec![598, 599, 600], true, 600));
         assert_eq!(found.events[2].what, What::Started { version: "2".into() });
-        assert_eq!(seqs(&second.find(Query { after: Some(599), ..query(9) }).await), [600]);
+        assert_eq!(seqs(&second.find(Query { after: Some(599), ..query(9) }, ROOT).await), [600]);
         let third = Recorder::in_folder(dir.path().into(), 1 << 20);
-        assert_eq!(third.find(query(1000)).await.events.len(), 600, "the line after the torn one is whole");
+        assert_eq!(third.find(query(1000), ROOT).await.events.len(), 600, "the line after the torn one is whole");
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -259,14 +270,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let off = Recorder::in_folder(dir.path().join("off"), 0);
         off.note(What::Stopped);
-        assert_eq!((seqs(&off.find(query(5)).await), off.dropped()), (vec![1], 0));
+        assert_eq!((seqs(&off.find(query(5), ROOT).await), off.dropped()), (vec![1], 0));
         assert!(!dir.path().join("off").exists());
         // A file is where the folder should be: no event can be written, as on a full disk.
         std::fs::write(dir.path().join("file"), "").unwrap();
         let broken = Recorder::in_folder(dir.path().join("file"), 1 << 20);
         (0..3).for_each(|_| broken.note(What::Stopped));
         broken.flush();
-        assert_eq!((seqs(&broken.find(query(5)).await), broken.dropped()), (vec![1, 2, 3], 3));
+        assert_eq!((seqs(&broken.find(query(5), ROOT).await), broken.dropped()), (vec![1, 2, 3], 3));
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -274,7 +285,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let recorder = Recorder::in_folder(dir.path().into(), 0);
         recorder.note(What::Stopped);
-        assert_eq!(seqs(&recorder.find(Query { after: Some(4711), ..query(9) }).await), [1]);
+        assert_eq!(seqs(&recorder.find(Query { after: Some(4711), ..query(9) }, ROOT).await), [1]);
     }
 
     #[test]

@@ -4,9 +4,11 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use mosix_wire::events::{Event, Query};
+use mosix_sys::modes;
+use mosix_wire::events::{Event, Query, Reader};
 use mosix_wire::segments::{self, EXTENSION, files, is_packed};
 
 /// Into so many files a record is divided at least.
@@ -14,12 +16,18 @@ const LEAST_FILES: u64 = 8;
 /// Longest file, which readers have in memory.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
+/// An empty file in a public record. Files that were written before it can have private texts.
+const PUBLIC_MARKER: &str = "public";
+const PUBLIC_MODE: u32 = 0o644;
+
 /// The writing end.
 pub(super) struct Segments {
     dir: PathBuf,
     /// Of all files.
     limit_bytes: u64,
     file_bytes: u64,
+    /// All users may read its new files.
+    is_public: bool,
     current: Option<Current>,
 }
 
@@ -33,7 +41,20 @@ struct Current {
 impl Segments {
     /// Nothing is opened before the first event.
     pub(super) fn new(dir: PathBuf, limit_bytes: u64) -> Self {
-        Self { dir, limit_bytes, file_bytes: (limit_bytes / LEAST_FILES).min(MAX_FILE_BYTES), current: None }
+        Self { dir, limit_bytes, file_bytes: (limit_bytes / LEAST_FILES).min(MAX_FILE_BYTES), is_public: false, current: None }
+    }
+
+    /// The same for a record without private texts.
+    pub(super) fn public(dir: PathBuf, limit_bytes: u64) -> Self {
+        let marker = dir.join(PUBLIC_MARKER);
+        let close_old = || {
+            files(&dir).iter().try_for_each(|(_, path)| modes::make_private(path))?;
+            modes::create_public_dirs(&dir).and_then(|()| File::create(&marker)).map(drop)
+        };
+        if let Some(Err(error)) = (!marker.exists()).then(close_old) {
+            tracing::warn!("cannot prepare {}: {error}", dir.display());
+        }
+        Self { is_public: true, ..Self::new(dir, limit_bytes) }
     }
 
     /// Whether a line of this length goes to the file of the one before.
@@ -61,11 +82,12 @@ impl Segments {
     }
 
     fn newest(&self) -> io::Result<Option<Current>> {
-        files(&self.dir).last().filter(|(_, path)| !is_packed(path)).map(|(_, path)| Current::open(path)).transpose()
+        let is_open = |path: &Path| !self.is_public || path.metadata().is_ok_and(|found| found.mode() & PUBLIC_MODE == PUBLIC_MODE);
+        files(&self.dir).last().filter(|(_, path)| !is_packed(path) && is_open(path)).map(|(_, path)| Current::open(path)).transpose()
     }
 
     fn begin(&self, seq: u64) -> io::Result<Current> {
-        std::fs::create_dir_all(&self.dir)?;
+        if self.is_public { modes::create_public_dirs(&self.dir) } else { std::fs::create_dir_all(&self.dir) }?;
         let mut old = files(&self.dir);
         let seq = old.last().map_or(seq, |(last, _)| seq.max(last + 1));
         for (_, path) in old.iter_mut().filter(|(_, path)| !is_packed(path)) {
@@ -82,7 +104,11 @@ impl Segments {
             left -= size(&path);
             std::fs::remove_file(path)?;
         }
-        Current::open(&self.dir.join(format!("{seq:020}.{EXTENSION}")))
+        let new = Current::open(&self.dir.join(format!("{seq:020}.{EXTENSION}")))?;
+        if self.is_public {
+            new.file.set_permissions(PermissionsExt::from_mode(PUBLIC_MODE))?;
+        }
+        Ok(new)
     }
 }
 
@@ -128,7 +154,7 @@ pub(super) fn last(dir: &Path) -> u64 {
 }
 
 /// The newest events below number `before` that a query selects, newest first, at most `count`.
-pub(super) fn read(dir: &Path, before: u64, count: usize, query: &Query) -> Vec<Event> {
+pub(super) fn read(dir: &Path, before: u64, count: usize, query: &Query, reader: Reader) -> Vec<Event> {
     let mut found = Vec::new();
     for (_, path) in files(dir).into_iter().rev().filter(|(first, _)| *first < before) {
         // It may have been the oldest and be gone.
@@ -140,7 +166,7 @@ pub(super) fn read(dir: &Path, before: u64, count: usize, query: &Query) -> Vec<
             }
             is_older = query.since_ms.is_some_and(|since| event.time_ms < since) || query.after.is_some_and(|after| event.seq <= after);
             if event.seq < before && query.selects(&event) {
-                found.push(event);
+                found.extend(event.shown_to(reader));
             }
         }
         if is_older {
@@ -172,11 +198,22 @@ mod tests {
         let mut segments = Segments::new(dir.path().join("events"), 8000);
         (1..=5000).for_each(|seq| segments.append(seq, &line(seq)).unwrap());
         assert!(total(&segments.dir) <= 8000, "{}", total(&segments.dir));
-        let all = read(&segments.dir, 4901, usize::MAX, &Query::default());
+        let all = read(&segments.dir, 4901, usize::MAX, &Query::default(), Reader::Anybody);
         assert!(all[0].seq == 4900 && all.is_sorted_by(|a, b| a.seq == b.seq + 1), "{} events", all.len());
         assert!((500..4500).contains(&all.len()), "compressed there is room for more than 200: {}", all.len());
-        assert_eq!(read(&segments.dir, 9000, usize::MAX, &Query { since_ms: Some(49_990), ..Query::default() }).len(), 2);
+        assert_eq!(read(&segments.dir, 9000, usize::MAX, &Query { since_ms: Some(49_990), ..Query::default() }, Reader::Anybody).len(), 2);
         assert_eq!(last(&segments.dir), 5000);
+    }
+
+    #[test]
+    fn only_the_new_files_of_a_public_record_are_readable_for_all() {
+        let dir = tempfile::tempdir().unwrap();
+        Segments::new(dir.path().into(), 8000).append(1, &line(1)).unwrap();
+        for seq in [2, 3] {
+            Segments::public(dir.path().into(), 8000).append(seq, &line(seq)).unwrap();
+        }
+        let modes: Vec<u32> = files(dir.path()).iter().map(|(_, path)| path.metadata().unwrap().mode() & 0o777).collect();
+        assert_eq!((modes, last(dir.path())), (vec![0o600, 0o644], 3));
     }
 
     #[test]
@@ -190,6 +227,6 @@ mod tests {
         let mut segments = Segments::new(dir.path().into(), 16_000);
         segments.append(1001, &line(1001)).unwrap();
         assert!(total(dir.path()) <= 16_000);
-        assert_eq!(read(dir.path(), 2000, usize::MAX, &Query::default()).len(), 1001);
+        assert_eq!(read(dir.path(), 2000, usize::MAX, &Query::default(), Reader::Anybody).len(), 1001);
     }
 }

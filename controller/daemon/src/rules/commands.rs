@@ -20,9 +20,8 @@ use super::affinities::take_sample;
 use super::owner::limits;
 use super::store::{Rule, Who};
 
-/// Rules of one user, and of all: a sample is compared with each.
+/// Maximum number of one user's rules: a sample is compared with each.
 const MAX_OF_USER: usize = 100;
-const MAX_RULES: usize = 1000;
 /// Names in one rule.
 const MAX_NAMES: usize = 64;
 const MAX_NAME_BYTES: usize = 64;
@@ -118,9 +117,8 @@ fn add(rules: &Rc<Rules>, uid: u32, order: RuleOrder) -> Result<u64> {
             old.id
         } else {
             let own = kept.rules.iter().filter(|rule| rule.uid == uid).count();
-            // Others cannot keep root from making some.
-            if own >= MAX_OF_USER || uid != 0 && kept.rules.len() >= MAX_RULES {
-                bail!("too many rules ({own} of yours, {} in total): remove some (`mosixctl rules`)", kept.rules.len());
+            if own >= MAX_OF_USER {
+                bail!("too many rules ({own} of yours): remove some (`mosixctl rules`)");
             }
             kept.last_id += 1;
             let id = kept.last_id;

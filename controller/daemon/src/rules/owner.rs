@@ -57,7 +57,7 @@ pub(super) async fn run(rules: Rc<Rules>) {
         if before.is_some() != closed.is_some() {
             let text = closed.unwrap_or_else(|| "guests are welcome again".to_owned());
             tracing::info!("{text}");
-            rules.recorder.note(What::Decision { rule: RULE.to_owned(), pid: None, text, more: 0 });
+            rules.recorder.note(What::Decision { rule: RULE.to_owned(), pid: None, uid: None, text, more: 0 });
         }
         let guests = foreign(&rules.scheduler);
         settle(&rules, !guests.is_empty());

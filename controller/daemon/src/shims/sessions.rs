@@ -1,4 +1,5 @@
-//! Which shim carries a process that leaves home for the first time: that of its login session, so that a crash costs no other one.
+//! Which shim carries a process that leaves home for the first time: that of its login session and user, so that a crash or a stall costs no
+//! other one.
 //!
 //! The shim of a relative that has already moved takes precedence, so a pipeline mostly shares one shim.
 //! The PID namespace of a resumed job counts as one session, whose shim runs inside it.
@@ -56,14 +57,22 @@ impl Shims {
     }
 
     /// The one that has an ancestor or a descendant of this process, perhaps in another session: a tree whose stubs are in one shim moves as a whole.
-    fn carrier_of_relative(&self, pid: i32) -> Option<Rc<Shim>> {
+    fn carrier_of_relative(&self, pid: i32, user: Option<u32>) -> Option<Rc<Shim>> {
         let above = std::iter::successors(parent_of(pid), |pid| parent_of(*pid)).take(MAX_DEPTH);
         let relatives: BTreeSet<i32> = above.chain(descendants(pid).unwrap_or_default()).collect();
-        relatives.into_iter().find_map(|pid| self.carrier_of(pid).filter(|shim| self.takes_new(shim)))
+        relatives.into_iter().find_map(|pid| self.carrier_of(pid).filter(|shim| self.takes(shim, user)))
     }
 
-    fn of_session(&self, session: i32) -> Option<Rc<Shim>> {
-        self.all.borrow().iter().find(|shim| shim.hello.session == Some(session) && self.takes_new(shim)).cloned()
+    /// Whether it takes new processes, and serves no other user than this one. `None`: any user.
+    fn takes(&self, shim: &Rc<Shim>, user: Option<u32>) -> bool {
+        let processes = self.processes.borrow();
+        let is_carried = |pid| processes.shim(pid).is_some_and(|known| Rc::ptr_eq(known, shim));
+        let carried = || processes.states().iter().find(|(pid, _)| is_carried(pid)).map(|(_, process)| process.uid);
+        self.takes_new(shim) && (user.is_none() || shim.user.get().or_else(carried).is_none_or(|served| Some(served) == user))
+    }
+
+    fn of_session(&self, session: i32, user: Option<u32>) -> Option<Rc<Shim>> {
+        self.all.borrow().iter().find(|shim| shim.hello.session == Some(session) && self.takes(shim, user)).cloned()
     }
 
     /// The shim for a process of this home. `None`: none is up.
@@ -77,13 +86,16 @@ impl Shims {
         let session = getsid(Some(Pid::from_raw(pid))).ok().filter(|_| newest.hello.starts_sessions);
         let Some(session) = session.map(Pid::as_raw) else { return Some(newest) };
         let session = namespace.as_ref().map_or(session, JobNamespace::init);
+        // A namespace has only one shim.
+        let user = self.owner(pid).filter(|_| namespace.is_none());
+        let assign = |shim: &Rc<Shim>| shim.user.set(user.filter(|_| shim.hello.session.is_some()));
         loop {
-            if let Some(shim) = self.carrier_of_relative(pid).or_else(|| self.of_session(session)) {
+            if let Some(shim) = self.carrier_of_relative(pid, user).or_else(|| self.of_session(session, user)).inspect(assign) {
                 return Some(shim);
             }
             if self.starting.borrow_mut().insert(session) {
                 let _starting = Starting { shims: self, session };
-                return self.start_session(&newest, session).await.or(namespace.is_none().then_some(newest));
+                return self.start_session(&newest, session).await.inspect(assign).or(namespace.is_none().then_some(newest));
             }
             self.started.notified().await;
         }

@@ -56,7 +56,7 @@ impl Mounts {
         }
         // A shim removes the overlays of a stub while it holds this lock, and has moved it into a freezer when it lets go.
         let roots = self.cgroups.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let turn = fs::File::open(&roots.guests)?;
+        let turn = mosix_sys::cgroup::Cgroup::new(&roots.guests).lock_file()?;
         if turn.try_lock().is_err() || roots.all().iter().any(|root| is_in_freezer(root, pid)) {
             return Ok(());
         }

@@ -30,7 +30,7 @@ pub(crate) fn leave_out_jobs(scheduler: &Scheduler, local: &mut Local) -> Vec<Ca
     let has_idle_cpu =
         window.usable(&scheduler.params, scheduler.node.now_s()).any(|heard| !heard.record.closed && heard.record.figures().has_free_cpu());
     // Placement cannot use an idle CPU if it holds no job.
-    let is_placing = !has_idle_cpu || jobs.count(|job| matches!(job.state, State::Held | State::Leaving(_))) > 0;
+    let is_placing = !has_idle_cpu || jobs.count(|job| matches!(job.state, State::Held | State::Deferred | State::Leaving(_))) > 0;
     let short_s = SHORT_WORK_S * scheduler.params.period_s;
     let burst_of = |key: u64| jobs.bursts.get(jobs.all.get(&i32::try_from(key).ok()?)?.kind.as_ref()?);
     let is_of_burst = |candidate: &Candidate| match guests.get(&candidate.key) {

@@ -46,6 +46,8 @@ pub(super) enum State {
     /// A thread is about to hold it.
     Stopping,
     Held,
+    /// It runs at home, because it may sleep no longer, and is still placed when its turn comes.
+    Deferred,
     Leaving(NodeId),
     Away(NodeId),
     /// It runs at home, and only balancing moves it.
@@ -87,7 +89,12 @@ impl Job {
     }
 
     pub(super) fn is_undecided(&self) -> bool {
-        matches!(self.state, State::New | State::Stopping | State::Held)
+        matches!(self.state, State::New | State::Stopping | State::Held | State::Deferred)
+    }
+
+    /// Whether it runs its program at home, and is not about to be held.
+    pub(super) fn runs_at_home(&self) -> bool {
+        matches!(self.state, State::Home | State::Deferred)
     }
 
     pub(super) fn node(&self) -> Option<NodeId> {
@@ -206,8 +213,8 @@ impl Jobs {
     /// A job whose `parent` is a driver at home takes over that one's CPU.
     pub(super) fn succeed_driver(&mut self, pid: i32, parent: i32, now: Instant) {
         let kind = self.all.get(&pid).and_then(|job| job.kind.clone());
-        if let Some(driver) = self.all.get_mut(&parent).filter(|job| job.is_driver && job.state == State::Home && job.kind == kind) {
-            driver.asleep_looks = 1;
+        if let Some(driver) = self.all.get_mut(&parent).filter(|job| job.is_driver && job.runs_at_home() && job.kind == kind) {
+            (driver.asleep_looks, driver.state) = (1, State::Home);
             self.set(pid, Some(State::Home), now);
         }
     }
@@ -242,6 +249,7 @@ impl Jobs {
         {
             burst.siblings.left_home(job.usage);
         }
+        job.is_caught &= state != Some(State::Deferred);
         let has_arrived = matches!((job.state, state), (State::Leaving(_), Some(State::Away(_))));
         (job.state, job.since) = (state.unwrap_or(job.state), if has_arrived { job.since } else { now });
     }
@@ -272,7 +280,7 @@ impl Jobs {
     }
 
     pub(super) fn at_home<'a>(&'a self, kind: &'a Kind) -> impl Iterator<Item = (&'a i32, &'a Job)> {
-        self.all.iter().filter(move |(_, job)| job.state == State::Home && !job.is_driver && job.kind.as_ref() == Some(kind))
+        self.all.iter().filter(move |(_, job)| job.runs_at_home() && !job.is_driver && job.kind.as_ref() == Some(kind))
     }
 
     /// The sibling at home that shows best what the jobs do. One that has just started or been released may still be traced by its gate or hold.
@@ -303,7 +311,7 @@ impl Jobs {
             self.all.values().any(|job| job.state == State::Held && job.kind.as_ref() == Some(kind) && self.way_of(job) == way)
                 && self.forecast_for(way, kind, now) == Forecast::Unknown
         };
-        self.count(|job| matches!(job.state, State::New | State::Stopping | State::Leaving(_))) == 0
+        self.count(|job| matches!(job.state, State::New | State::Stopping | State::Deferred | State::Leaving(_))) == 0
             && !self.bursts.iter().any(|(kind, burst)| burst.is_large && (is_unknown(kind, Way::Moved) || is_unknown(kind, Way::Executed)))
     }
 

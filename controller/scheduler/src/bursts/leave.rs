@@ -12,6 +12,7 @@ use mosix_policy::{NodeId, Pace, Request};
 use mosix_protocol::local::Cause;
 use mosix_sys::hold::Hold;
 use mosix_wire::events::PLACED;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{spawn_blocking, spawn_local};
 
 use super::jobs::{Kind, State};
@@ -26,7 +27,13 @@ const EXAMINATION_LIFETIME: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the next state of the job. `memory_bytes` is the memory that it is going to need.
-pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, target: NodeId, memory_bytes: u64) -> State {
+pub(super) async fn leave(
+    scheduler: &Rc<Scheduler>,
+    (pid, kind): (i32, &Kind),
+    target: NodeId,
+    memory_bytes: u64,
+    progress: UnboundedSender<String>,
+) -> State {
     if let Some(why) = examine(scheduler, pid, kind).await {
         tracing::debug!(pid, "the jobs of its burst start at home: {why}");
         bar(scheduler, kind);
@@ -36,13 +43,14 @@ pub(super) async fn leave(scheduler: &Rc<Scheduler>, pid: i32, kind: &Kind, targ
     let request = Request { manual: false, cpus: 1, memory_bytes, ..moves::request(scheduler, pid) };
     scheduler.recorder.because(request.id, PLACED.to_owned());
     // The destination recognises a placed job by its lack of work.
-    let error = match scheduler.migrator.migrate(Migration { pid, target, request, work_s: 0.0, lag_s: 0.0, progress: None }).await {
-        Ok(moved) => {
-            note_placed(scheduler, pid, kind, target, moved.sent_bytes == 0);
-            return State::Away(target);
-        }
-        Err(error) => error,
-    };
+    let error =
+        match scheduler.migrator.migrate(Migration { pid, target, request, work_s: 0.0, lag_s: 0.0, progress: Some(progress) }).await {
+            Ok(moved) => {
+                note_placed(scheduler, pid, kind, target, moved.sent_bytes == 0);
+                return State::Away(target);
+            }
+            Err(error) => error,
+        };
     if error.cause == Cause::Refused {
         backoff::failed(scheduler, pid as u64, target, &error);
         return State::Held;
@@ -88,7 +96,7 @@ async fn report(scheduler: Rc<Scheduler>) {
     tokio::time::sleep(REPORT_INTERVAL).await;
     let unreported = std::mem::take(&mut scheduler.jobs.borrow_mut().unreported);
     let counts: Vec<String> = unreported.iter().map(|(comm, count)| format!("{count} x {comm}")).collect();
-    scheduler.recorder.decided("burst", None, &format!("placed on other nodes: {}", counts.join(", ")));
+    scheduler.recorder.decided("burst", None, None, &format!("placed on other nodes: {}", counts.join(", ")));
 }
 
 fn has_ended(pid: i32) -> bool {

@@ -36,10 +36,10 @@ pub(super) fn at_home(scheduler: &Scheduler, now: Instant) {
             _ if job.is_driver => false,
             // Hundreds of jobs may be waiting for a CPU, and get on only slowly.
             State::New => now >= job.looked + MIN_AGE.max(now.saturating_duration_since(job.started) / 8),
-            State::Home if job.is_awake() => {
+            State::Home | State::Deferred if job.is_awake() => {
                 is_needed && now >= job.looked + (now.saturating_duration_since(job.since) / 4).clamp(INTERVAL, MAX_INTERVAL)
             }
-            State::Home => is_needed && now >= job.looked + INTERVAL,
+            State::Home | State::Deferred => is_needed && now >= job.looked + INTERVAL,
             _ => false,
         };
         let is_first = job.kind.is_none();
@@ -98,7 +98,7 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, miss_rate: f64, now: 
     let stat = Stat::read(pid).ok()?;
     job.looked = now;
     // Otherwise a second job would get the CPU of one whose hold is about to be released.
-    let is_waking = || job.state == State::Home && Hold::find(pid).is_some_and(|hold| hold.is_asleep());
+    let is_waking = || job.runs_at_home() && Hold::find(pid).is_some_and(|hold| hold.is_asleep());
     job.asleep_looks = if matches!(stat.state(), 'R' | 'D' | 't') || is_waking() { 0 } else { job.asleep_looks + 1 };
     if job.kind.is_none() {
         job.kind = Some(Kind { uid: job.uid, session: stat.session()?, program: Program::of(pid.cast_unsigned(), &job.comm) });
@@ -110,7 +110,7 @@ fn measure(scheduler: &Scheduler, pid: i32, job: &mut Job, miss_rate: f64, now: 
     if job.state == State::New && job.total_s == 0.0 && job.is_awake() {
         job.anonymous_kib = procfs::number(&procfs::text(pid, "status").ok()?, "RssAnon").unwrap_or(0);
     }
-    if job.state == State::Home {
+    if job.runs_at_home() {
         let io = procfs::text(pid, "io").unwrap_or_default();
         let [reads, writes, read_bytes, written_bytes] =
             ["syscr", "syscw", "rchar", "wchar"].map(|name| procfs::number::<f64>(&io, name).unwrap_or(0.0));

@@ -3,7 +3,7 @@
 //! 1. The probe reports each execve(2). `jobs` lists the new programs, and `look` measures them.
 //! 2. When enough siblings want a CPU, those without one are [held](mosix_sys::hold). The others run at full speed, and show what to expect.
 //! 3. If the jobs gain by leaving, `gates` hold the later ones before their first instruction.
-//! 4. [`mosix_policy::burst`] decides for each held job.
+//! 4. [`mosix_policy::burst`] decides for each held job. One whose turn does not come at once runs at home meanwhile.
 //! 5. `leave` orders its move. The shim has a job that has not started executed at the destination. After any failure the job runs at home.
 //! 6. `balancing` corrects the result.
 
@@ -44,8 +44,10 @@ use crate::{Scheduler, balance, results};
 /// A job that is in no burst at this age, or has not been held after this much work, is left to balancing.
 const MAX_NEW_AGE: Duration = Duration::from_secs(1);
 const MAX_NEW_WORK_S: f64 = 0.1;
-/// Time after which a job runs on although its move has not stopped it yet.
-const MAX_LEAVING: Duration = Duration::from_secs(3);
+/// So is a job that has done this much work before its turn.
+const MAX_DEFERRED_WORK_S: f64 = 0.5;
+/// A job runs on if its move has reached no further stage for this long.
+const MAX_STALL: Duration = Duration::from_secs(1);
 /// Pause while all jobs are shorter than this: looking at them only slows them down.
 const CALM_TICK_S: f64 = 0.05;
 /// Pause while a gate is open: a CPU that becomes free should get the next job at once.
@@ -94,7 +96,7 @@ pub async fn run(scheduler: Rc<Scheduler>, events: ProgramEvents, affinity: impl
         look::at_home(scheduler, now);
         scheduler.jobs.borrow_mut().update(scheduler.cpus(), now);
         placer.decide(now);
-        placer.release_decided(now);
+        placer.release_decided();
         placer.update_gates(now);
         if now >= renewed + RENEWAL {
             renewed = now;
@@ -163,28 +165,29 @@ impl Placer {
         }
     }
 
-    /// Decides about all undecided jobs, the oldest first.
+    /// Decides about all undecided jobs: first those that do not run yet, and among them the oldest.
     fn decide(self: &Rc<Self>, now: Instant) {
-        let undecided = |jobs: &Jobs| jobs.all.iter().filter(|(_, job)| job.is_undecided()).map(|(pid, job)| (job.started, *pid)).collect();
-        let mut queue: Vec<(Instant, i32)> = undecided(&self.scheduler.jobs.borrow());
+        let rank = |(pid, job): (&i32, &jobs::Job)| job.is_undecided().then_some((job.state == State::Deferred, job.started, *pid));
+        let mut queue: Vec<(bool, Instant, i32)> = self.scheduler.jobs.borrow().all.iter().filter_map(rank).collect();
         queue.sort_unstable();
-        // If a job must wait, so must the younger siblings that would leave in the same way.
+        // If a job must wait, so must the later siblings that would leave in the same way.
         let mut waiting: Vec<(Kind, Way)> = Vec::new();
-        for (_, pid) in queue {
+        for (_, started, pid) in queue {
             let Some((kind, way, state)) = self.candidate(pid, now) else { continue };
+            let later = Dispatch::later(now.saturating_duration_since(started).as_secs_f64());
             let is_queued = waiting.iter().any(|(other, by)| (other, *by) == (&kind, way));
-            let (decision, forecast) = if is_queued { (Dispatch::Wait, Forecast::Unknown) } else { self.dispatch(pid, &kind, way, now) };
+            let (decision, forecast) = if is_queued { (later, Forecast::Unknown) } else { self.dispatch(pid, &kind, way, now) };
+            if matches!(decision, Dispatch::Wait | Dispatch::Defer) && !is_queued {
+                waiting.push((kind.clone(), way));
+            }
             match (decision, state, forecast) {
                 (Dispatch::Run, ..) => self.set(pid, State::Home),
-                (Dispatch::Leave(target), State::Held, Forecast::Gains(usage)) => self.send(pid, kind, target, usage.memory_bytes),
-                _ => {
-                    if state == State::New && look::has_started_up(&self.scheduler, pid) {
-                        self.hold(pid, false);
-                    }
-                    if decision == Dispatch::Wait && !is_queued {
-                        waiting.push((kind, way));
-                    }
+                (Dispatch::Leave(target), State::Held | State::Deferred, Forecast::Gains(usage)) => {
+                    self.send(pid, kind, target, usage.memory_bytes);
                 }
+                _ if later == Dispatch::Defer => self.set(pid, State::Deferred),
+                (_, State::New, _) if look::has_started_up(&self.scheduler, pid) => _ = self.hold(pid, false),
+                _ => {}
             }
         }
     }
@@ -194,10 +197,14 @@ impl Placer {
         let mut jobs = self.scheduler.jobs.borrow_mut();
         let job = jobs.all.get(&pid)?;
         let kind = job.kind.clone().filter(|kind| job.is_awake() && jobs.bursts.get(kind).is_some_and(|burst| burst.is_large));
-        let is_left_over = job.state == State::Held && kind.is_none();
-        let is_old = job.state == State::New && (kind.is_none() && now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S);
+        let is_left_over = matches!(job.state, State::Held | State::Deferred) && kind.is_none();
+        let is_old = match job.state {
+            State::New => kind.is_none() && now >= job.started + MAX_NEW_AGE || job.total_s >= MAX_NEW_WORK_S,
+            State::Deferred => job.total_s >= MAX_DEFERRED_WORK_S,
+            _ => false,
+        };
         // A user, or a shortage of memory, has begun to move it.
-        let is_taken = job.state == State::New && self.scheduler.migrator.processes().contains_key(&pid);
+        let is_taken = matches!(job.state, State::New | State::Deferred) && self.scheduler.migrator.processes().contains_key(&pid);
         if is_old || is_left_over || is_taken || !self.is_on() || job.is_awake() && jobs.load_at_home(now) < self.scheduler.cpus() {
             jobs.set(pid, Some(State::Home), now);
             return None;
@@ -217,7 +224,8 @@ impl Placer {
             affinity: &crate::shares::with_roles(&self.scheduler, pid, (self.affinity)(pid)),
             age_s: now.saturating_duration_since(job.started).as_secs_f64(),
             queue: jobs.count(|job| job.is_undecided() && job.is_awake()),
-            is_spread: jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,
+            is_spread: jobs.bursts.get(kind).is_some_and(|burst| burst.siblings.are_known())
+                && jobs.count(|job| job.node().is_some() && job.kind.as_ref() == Some(kind)) > 0,
         };
         let home = Figures { committed: jobs.load_at_home(now), ..scheduler.figures() };
         (dispatch_for(way, &scheduler.params, &waiting, &home, &self.targets(&jobs, kind, now)), forecast)
@@ -287,7 +295,7 @@ impl Placer {
             let state = if hold.is_some() { State::Held } else { without_hold };
             placer.holds.borrow_mut().extend(hold.map(|hold| (pid, hold)));
             placer.advance(pid, State::Stopping, state);
-            placer.release_decided(Instant::now());
+            placer.release_decided();
             if state == State::Held {
                 placer.wake.notify_one();
             }
@@ -300,7 +308,16 @@ impl Placer {
         self.scheduler.jobs.borrow_mut().all.entry(pid).and_modify(|job| job.usage.memory_bytes = memory_bytes);
         let placer = self.clone();
         spawn_local(async move {
-            let state = leave::leave(&placer.scheduler, pid, &kind, target, memory_bytes).await;
+            let (progress, mut stages) = tokio::sync::mpsc::unbounded_channel();
+            let mut leaving = std::pin::pin!(leave::leave(&placer.scheduler, (pid, &kind), target, memory_bytes, progress));
+            let state = loop {
+                tokio::select! {
+                    state = &mut leaving => break state,
+                    Some(_) = stages.recv() => {}
+                    // The hold expires by itself: a tracer that woke the job would disturb the move.
+                    () = tokio::time::sleep(MAX_STALL) => drop(placer.holds.borrow_mut().remove(&pid)),
+                }
+            };
             let is_released = state == State::Held && !placer.holds.borrow().contains_key(&pid);
             placer.advance(pid, State::Leaving(target), if is_released { State::Home } else { state });
             placer.wake.notify_one();
@@ -308,11 +325,10 @@ impl Placer {
     }
 
     /// Ends the holds of the jobs that no longer wait. Only a job that stays is woken: a tracer would disturb a move.
-    fn release_decided(&self, now: Instant) {
+    fn release_decided(&self) {
         let jobs = self.scheduler.jobs.borrow();
-        let is_late = |job: &jobs::Job| matches!(job.state, State::Leaving(_)) && now >= job.since + MAX_LEAVING;
-        for (pid, hold) in self.holds.borrow_mut().extract_if(.., |pid, _| !jobs.holds(*pid) || jobs.all.get(pid).is_some_and(is_late)) {
-            if jobs.all.get(&pid).is_some_and(|job| job.state == State::Home) {
+        for (pid, hold) in self.holds.borrow_mut().extract_if(.., |pid, _| !jobs.holds(*pid)) {
+            if jobs.all.get(&pid).is_some_and(jobs::Job::runs_at_home) {
                 spawn_blocking(move || hold.release());
             }
         }

@@ -1,7 +1,7 @@
 //! Proxy processes: each stands for a process at home that is no part of the guest, and has its number. So `kill -0`, `/proc/PID`, pidfd_open(2) and pgrep(1) say
 //! of that what they say at home.
 //!
-//! A proxy has the other's user, so that the kernel allows the guest the same, and its name, arguments and program. It does nothing but to pass on the signals that it gets
+//! A proxy has the other's user, so that the kernel allows the guest the same, and its name and program. Only on home itself does it show the arguments. It does nothing but to pass on the signals that it gets
 //! ([`super::minimal_process`]). SIGKILL and SIGSTOP are not passed on: nobody learns who has sent them, and somebody who ends all processes of a user on this node does not mean those
 //! elsewhere. Such a proxy comes back. The guest's own reach home as held calls ([`crate::recall::kills`]).
 //!

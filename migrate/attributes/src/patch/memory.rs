@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
+use mosix_sys::code_writer;
+
 /// Size of `jmp rel32`.
 pub(super) const JUMP_BYTES: usize = 5;
 
@@ -33,28 +35,31 @@ pub(crate) fn unexpected() -> io::Error {
 }
 
 /// The memory of a process, including its code.
-pub(crate) struct Memory(File);
+pub(crate) struct Memory {
+    pid: i32,
+    file: File,
+}
 
 impl Memory {
     pub(crate) fn of(pid: i32) -> io::Result<Self> {
-        File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).map(Self)
+        File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).map(|file| Self { pid, file })
     }
 
     pub(crate) fn read(&self, address: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
-        self.0.read_exact_at(&mut bytes, address).map(|()| bytes)
+        self.file.read_exact_at(&mut bytes, address).map(|()| bytes)
     }
 
     /// Stops at the first page that a userfaultfd has yet to supply.
     pub(crate) fn read_present(&self, address: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
-        let count = self.0.read_at(&mut bytes, address)?;
+        let count = self.file.read_at(&mut bytes, address)?;
         bytes.truncate(count);
         Ok(bytes)
     }
 
     pub(crate) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, address)
+        code_writer::write(self.pid, &self.file, &[(address, bytes)])
     }
 
     /// Writes `contents` to `area`, and then the jumps that are missing. Each of `jumps` is an address, the original bytes there, and the jump.
@@ -69,8 +74,8 @@ impl Memory {
                 return Err(unexpected());
             }
         }
-        self.write(area, contents)?;
-        missing.into_iter().try_for_each(|(address, jump)| self.write(address, &jump))
+        let jumps = missing.iter().map(|(address, jump)| (*address, jump.as_slice()));
+        code_writer::write(self.pid, &self.file, &[(area, contents)].into_iter().chain(jumps).collect::<Vec<_>>())
     }
 
     /// The same for `code` that never changes. The area must be empty, or have it.

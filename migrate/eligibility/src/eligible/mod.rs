@@ -171,9 +171,8 @@ fn fork_server(root: &Facts) -> Option<Refusal> {
 /// What it does just now.
 fn state(facts: &Facts) -> Vec<Refusal> {
     let mut refusals = Vec::new();
-    let tracer = facts.threads.iter().map(|thread| thread.tracer_pid).find(|&tracer| tracer != 0);
-    if tracer.is_some() || facts.state == 't' {
-        refusals.push(Refusal::Traced { tracer: tracer.unwrap_or(0) });
+    if let Some(thread) = facts.threads.iter().find(|thread| thread.tracer_pid != 0) {
+        refusals.push(if thread.is_tracer_ours { Refusal::BeingMoved } else { Refusal::Traced { tracer: thread.tracer_pid } });
     }
     if facts.threads.iter().any(|thread| thread.apart) {
         refusals.push(Refusal::ThreadsDiffer);

@@ -24,9 +24,12 @@ pub enum Refusal {
     /// A debugger.
     #[error("process {tracer} traces it (a debugger, strace): it can move when the tracer detaches")]
     Traced {
-        /// The tracer; 0 if unknown.
+        /// The tracer.
         tracer: i32,
     },
+    /// CRIU or a shim traces it.
+    #[error("it is being moved or saved: try again in a moment")]
+    BeingMoved,
     /// Threads with something of their own.
     #[error("its threads have different file descriptor tables, working directories or namespaces, which CRIU cannot dump")]
     ThreadsDiffer,
@@ -381,6 +384,7 @@ impl Refusal {
         match self {
             Self::OfMember { reason, .. } => reason.is_transient(),
             Self::WaitsForLock
+            | Self::BeingMoved
             | Self::JobInFront { .. }
             | Self::GeneralTerminal { .. }
             | Self::MachineFile { .. }

@@ -133,11 +133,11 @@ fn who_it_is() {
 #[test]
 fn what_it_does() {
     let thread = |tracer_pid, seccomp_mode, apart| {
-        let odd = Thread { tid: 101, tracer_pid, seccomp_mode, apart, cpus: 2 };
+        let odd = Thread { tid: 101, tracer_pid, is_tracer_ours: tracer_pid == 7, seccomp_mode, apart, cpus: 2 };
         Facts { threads: vec![Thread { tid: 100, ..Thread::default() }, odd], ..plain() }
     };
     plan(&Facts { state: 'T', ..plain() });
-    only(&Facts { state: 't', ..plain() }, &Refusal::Traced { tracer: 0 });
+    only(&thread(7, 0, false), &Refusal::BeingMoved);
     only(&thread(9, 0, false), &Refusal::Traced { tracer: 9 });
     plan(&thread(0, 2, false));
     only(&thread(0, 0, true), &Refusal::ThreadsDiffer);

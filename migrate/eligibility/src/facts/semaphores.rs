@@ -15,6 +15,6 @@ pub fn has_arrays(pid: i32) -> bool {
 }
 
 fn has_mapped(pid: i32, kind: Kind) -> bool {
-    let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let maps = mosix_sys::procfs::memory_bytes(pid, "maps").unwrap_or_default();
     mosix_sys::procfs::maps(&String::from_utf8_lossy(&maps)).any(|map| Kind::of_mapping(map.name, map.addresses()) == Some(kind))
 }

@@ -14,8 +14,10 @@ use super::{FactsError, Namespaces, Proc, own, parse};
 pub struct Thread {
     /// Thread id.
     pub tid: i32,
-    /// Who traces it; 0 is nobody.
+    /// Who traces it; 0 is nobody, or one of our own brief tracers.
     pub tracer_pid: i32,
+    /// That tracer is a program of MOSIX, or CRIU.
+    pub is_tracer_ours: bool,
     /// 0 none, 1 strict, 2 filter.
     pub seccomp_mode: u32,
     /// It has left what its process shares: the descriptor table, the working directory, or a namespace (`unshare(2)`, `setns(2)`).
@@ -42,6 +44,14 @@ pub(super) fn read(proc: &Proc, leader_status: &str, namespaces: &Namespaces) ->
         };
         thread.cpus = usable_cpus(tid);
         parse::thread_status(&text, &mut thread);
+        if thread.tracer_pid != 0 {
+            let program = std::fs::read_link(format!("/proc/{}/exe", thread.tracer_pid)).unwrap_or_default();
+            let name = program.file_name().unwrap_or_default().to_string_lossy();
+            thread.is_tracer_ours = name.starts_with("mosix") || name.starts_with("criu");
+            if mosix_sys::visit::is_brief_tracer(thread.tracer_pid) {
+                thread.tracer_pid = 0;
+            }
+        }
         if tid != proc.pid {
             let apart = is_apart(proc, tid, namespaces);
             // An exiting thread drops its descriptor table and namespaces, and the links of one that has exited give EACCES.

@@ -56,7 +56,11 @@ pub(crate) fn openers(file: FileId) -> Vec<Opener> {
         let tid = fd_table::owner(pid);
         let fds = procfs::fds(tid).unwrap_or_default().into_iter();
         found.extend(fds.filter_map(|fd| opener(file, &format!("/proc/{tid}/fd/{fd}"), pid, Some(fd))));
-        let maps = procfs::text(pid, "maps").unwrap_or_default();
+        let maps = procfs::memory_text(pid, "maps");
+        // A process that waits for a silent file server may have mapped anything.
+        let is_unknown = maps.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+        found.extend(is_unknown.then_some(Opener { pid, fd: None, writes: true, reads: true }));
+        let maps = maps.unwrap_or_default();
         let mapped = procfs::maps(&maps).filter(|mapping| mapping.inode() == Some(file.1));
         found.extend(mapped.filter_map(|mapping| opener(file, &mapping.link(pid), pid, None)));
     }

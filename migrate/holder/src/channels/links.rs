@@ -1,14 +1,19 @@
 //! The two connections of a guest task: to home, and to the guest's agent. Home's lease covers both.
 
+use std::cell::Cell;
+use std::time::Duration;
+
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::peer::{FromHolder, Lease, MAX_MESSAGE_BYTES, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::agent::{Agent, Ending};
-use mosix_runtime::pulse::Pulse;
+use mosix_runtime::pulse::{Pulse, boot_time};
 use mosix_wire::frame;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
+
+use super::lease_timer::LeaseTimer;
 
 /// Dropping this closes the stream to home, once its queue is empty.
 pub(crate) struct Links {
@@ -29,6 +34,10 @@ impl Links {
         self.lease
     }
 
+    pub(crate) fn pulse(&self) -> &Pulse {
+        &self.pulse
+    }
+
     pub(crate) async fn tell_home(&self, message: FromHolder) {
         self.to_home.catch_up().await;
         self.to_home.send(&message);
@@ -39,32 +48,51 @@ impl Links {
     }
 
     /// Reads until home closes the stream, is silent, or is lost, and returns the reason. `to_event` handles a message, or converts it for
-    /// `events`. Messages that arrive after the guest's end are dropped.
+    /// `events`. Messages that arrive after the guest's end are dropped. Without a `timer`, the time of sleep does not count.
     pub(crate) fn listen<R: AsyncRead + Unpin, E, F: Fn(ToHolder) -> Option<E>>(
         &self,
         mut reader: R,
-        writer_task: AbortHandle,
+        (writer_task, timer): (AbortHandle, Option<LeaseTimer>),
         events: mpsc::Sender<E>,
         to_event: F,
     ) -> impl Future<Output = String> + use<R, E, F> {
         let (lease, pulse) = (self.lease, self.pulse.clone());
         async move {
-            loop {
-                match pulse.listen(lease.guest(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await {
-                    Some(Ok(ToHolder::Beat)) => {}
-                    Some(Ok(message)) => {
-                        if let Some(event) = to_event(message) {
-                            let _ = events.send(event).await;
+            // `None` while the guest task takes no messages: home is not silent then.
+            let listens_since = Cell::new(Some(boot_time()));
+            let reading = async {
+                loop {
+                    match pulse.listen(lease.guest(), frame::read_frame(&mut reader, MAX_MESSAGE_BYTES)).await? {
+                        _ if timer.as_ref().is_some_and(LeaseTimer::has_expired) => return None,
+                        Ok(ToHolder::Beat) => {}
+                        Ok(message) => {
+                            if let Some(event) = to_event(message) {
+                                listens_since.set(None);
+                                let _ = events.send(event).await;
+                                listens_since.set(Some(boot_time()));
+                            }
                         }
-                    }
-                    Some(Err(error)) => break error.to_string(),
-                    None => {
-                        // The guest task may be waiting to send to home, and would not receive this event before TCP gives up.
-                        writer_task.abort();
-                        break format!("home has been silent for {} ms", lease.guest().as_millis());
+                        Err(error) => return Some(error.to_string()),
                     }
                 }
-            }
+            };
+            let renewing = async {
+                let Some(timer) = &timer else { return std::future::pending().await };
+                let mut end = Duration::MAX;
+                loop {
+                    let new = listens_since.get().unwrap_or_else(boot_time).max(pulse.last_heard()) + lease.agent();
+                    if !timer.renew(std::mem::replace(&mut end, new), new) {
+                        return None;
+                    }
+                    tokio::time::sleep(lease.beat()).await;
+                }
+            };
+            let closed = tokio::select! { closed = reading => closed, expired = renewing => expired };
+            closed.unwrap_or_else(|| {
+                // The guest task may be waiting to send to home, and would not receive this event before TCP gives up.
+                writer_task.abort();
+                format!("home has been silent for {} ms", lease.guest().as_millis())
+            })
         }
     }
 
@@ -128,8 +156,6 @@ async fn forward_heartbeats(agent: mpsc::WeakSender<ToAgent>, lease: Lease, puls
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::time::Duration;
-
     use tokio::io::duplex;
 
     use super::*;
@@ -155,7 +181,7 @@ pub(crate) mod tests {
             frame::write_frame(&mut theirs, &message).await.unwrap();
         }
         let (writer, (events, mut queue)) = (tokio::spawn(std::future::pending::<()>()), mpsc::channel(2));
-        assert_eq!(links.listen(ours, writer.abort_handle(), events, Some).await, "home has been silent for 1000 ms");
+        assert_eq!(links.listen(ours, (writer.abort_handle(), None), events, Some).await, "home has been silent for 1000 ms");
         assert!(writer.await.unwrap_err().is_cancelled());
         assert!(matches!((queue.recv().await, queue.recv().await), (Some(ToHolder::Commit), None)));
     }

@@ -5,6 +5,7 @@
 
 pub(crate) mod data_path;
 mod input;
+pub(crate) mod lease_timer;
 pub(crate) mod links;
 pub(crate) mod peer_channel;
 pub(crate) mod peer_connection;

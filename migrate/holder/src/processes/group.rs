@@ -86,7 +86,17 @@ impl GuestGroup {
     /// A move of this guest, for the event log.
     pub(crate) fn movement(&self, id: MigrationId, from: String, to: String) -> Move {
         let Process { pid, uid, .. } = self.process;
-        Move { id: id.to_string(), pid, command: self.process.comm.clone(), uid, home: self.home.clone(), from, to, why: String::new() }
+        Move {
+            id: id.to_string(),
+            pid,
+            command: self.process.comm.clone(),
+            uid,
+            home: self.home.clone(),
+            from,
+            to,
+            why: String::new(),
+            is_why_public: false,
+        }
     }
 
     /// Adds the arrival to the event log, unless this node is home, which records its own event.

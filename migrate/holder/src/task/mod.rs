@@ -22,6 +22,7 @@ use tracing::Instrument;
 
 use crate::channels::Channels;
 use crate::channels::data_path::{DataPath, from_home};
+use crate::channels::lease_timer::LeaseTimer;
 use crate::channels::links::Links;
 use crate::migration::arrival::{Arrival, ArrivalEvent};
 use crate::migration::body::Body;
@@ -96,6 +97,15 @@ pub(crate) async fn run(
         task.group.host.unregister(stamp);
         return tracing::error!("cannot accept a guest: {error}");
     }
+    // A guest at home sleeps together with its deputy.
+    let timer = match (!task.group.is_at_home()).then(|| LeaseTimer::new(task.group.freezer.clone())).transpose() {
+        Ok(timer) => timer,
+        Err(error) => {
+            task.group.freezer.remove();
+            task.group.host.unregister(stamp);
+            return tracing::error!("cannot accept a guest: {error}");
+        }
+    };
     // The cgroup of a split-off group counts in that of its guest.
     if origin.is_none() && !task.group.is_at_home() {
         let (group, state_dir) = (&task.group, &task.group.node().config.state_dir);
@@ -108,7 +118,8 @@ pub(crate) async fn run(
     // The loss of the stream is noticed when reading.
     let writer_task = tokio::task::spawn_local(async move { drop(writer_task.await) });
     let shortcut = task.shortcut.clone();
-    let listening = task.links.listen(reader, writer_task.abort_handle(), events.clone(), move |message| from_home(&shortcut, message));
+    let listening =
+        task.links.listen(reader, (writer_task.abort_handle(), timer), events.clone(), move |message| from_home(&shortcut, message));
     let reader_task = tokio::task::spawn_local(async move {
         let why = listening.await;
         let _ = events.send(Event::LinkLost(why)).await;
@@ -153,7 +164,10 @@ impl GuestTask {
         let (node, stamp) = (group.node(), group.stamp);
         let checkpoint_dir = group.host.home.saving.borrow().get(&stamp.group).map(|(_, dir)| dir.clone()).filter(|_| group.is_at_home());
         let (info, freezer, attributes) = (group.info.clone(), group.freezer.clone(), group.attributes.clone());
-        group.host.register(Guest { stamp, source, events: events.clone(), info, freezer, attributes }, checkpoint_dir.is_some());
+        group.host.register(
+            Guest { stamp, source, events: events.clone(), info, freezer, attributes, pulse: links.pulse().clone() },
+            checkpoint_dir.is_some(),
+        );
         let body = Body::new(node.images_dir("guest", stamp.group, stamp.epoch), checkpoint_dir, node.precopy().ok());
         Self {
             shortcut: Shortcut::new(events.clone()),

@@ -13,7 +13,7 @@ use mosix_eligibility::facts::datagram_names;
 use mosix_protocol::agent::Socket as Kind;
 use mosix_protocol::agent::letter::{Letter, name_in, path_of};
 use mosix_protocol::agent::socket::{Received, send, send_to};
-use mosix_sys::{fd_table, procfs};
+use mosix_sys::{fd_table, patience, procfs};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, getpeername, socket};
 use nix::unistd::{self, Uid, setfsgid, setfsuid};
@@ -63,7 +63,10 @@ impl UnixDatagrams {
         match received {
             (Received::Bytes(bytes), from) => {
                 let name = from.map(|address| name_in(&address)).unwrap_or_default();
-                let can_be_answered = path_of(&name).is_none_or(|path| is_socket(&self.folder.join(path)));
+                let can_be_answered = path_of(&name).map(|path| self.folder.join(path)).is_none_or(|path| {
+                    patience::within(&format!("senders to {}", self.folder.display()), || self.user.0, move || Ok(is_socket(&path)))
+                        .unwrap_or(true)
+                });
                 Received::Bytes(Letter { name, can_be_answered, bytes }.encode())
             }
             (Received::End, _) => Received::Nothing,
@@ -94,29 +97,38 @@ impl UnixDatagrams {
             _ if is_peer() => send(from, &letter.bytes, Some(sender)),
             (Some(name), _) => send_to(from, &letter.bytes, Some(&UnixAddr::new_abstract(name)?), Some(sender)),
             (None, Some(path)) => {
-                let folder = open(&self.folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                self.with_process_credentials(|| {
-                    let place = openat(&folder, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                    let address = UnixAddr::new(fd_table::link(place.as_raw_fd()).as_str())?;
-                    send_to(from, &letter.bytes, Some(&address), Some(sender))
-                })
+                let place = self.open_socket(path)?;
+                let address = UnixAddr::new(fd_table::link(place.as_raw_fd()).as_str())?;
+                with_credentials(self.user, &self.groups, || send_to(from, &letter.bytes, Some(&address), Some(sender)))
             }
             (None, None) => send(from, &letter.bytes, Some(sender)),
         }
         .map(drop)
     }
 
-    /// Runs `act` with the process's permissions, so that the kernel checks whether it may send there. Affects only the calling thread.
-    fn with_process_credentials<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let groups = getgroups()?;
-        set_thread_groups(&self.groups)?;
-        let before = (setfsgid(unistd::Gid::from_raw(self.user.1)), setfsuid(Uid::from_raw(self.user.0)));
-        let result = act();
-        setfsuid(before.1);
-        setfsgid(before.0);
-        set_thread_groups(&groups)?;
-        result
+    /// Looks a path up as the process would. Fails with `WouldBlock` while its file server is silent.
+    fn open_socket(&self, path: &Path) -> io::Result<OwnedFd> {
+        const FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+        let (folder, name, user, groups) = (self.folder.clone(), path.to_owned(), self.user, self.groups.clone());
+        let look_up = move || {
+            let folder = open(&folder, FLAGS, Mode::empty())?;
+            with_credentials(user, &groups, || Ok(openat(&folder, name, FLAGS, Mode::empty())?))
+        };
+        let found = patience::within(&path.to_string_lossy(), || user.0, look_up);
+        found.map_err(|error| if error.kind() == ErrorKind::TimedOut { ErrorKind::WouldBlock.into() } else { error })
     }
+}
+
+/// Runs `act` with a process's permissions, so that the kernel checks whether it may send there. Affects only the calling thread.
+fn with_credentials<T>((uid, gid): (u32, u32), groups: &[Gid], act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let own_groups = getgroups()?;
+    set_thread_groups(groups)?;
+    let before = (setfsgid(unistd::Gid::from_raw(gid)), setfsuid(Uid::from_raw(uid)));
+    let result = act();
+    setfsuid(before.1);
+    setfsgid(before.0);
+    set_thread_groups(&own_groups)?;
+    result
 }
 
 fn groups_of(pid: i32) -> io::Result<Vec<Gid>> {
@@ -132,7 +144,14 @@ fn is_socket(path: &Path) -> bool {
 /// first.
 pub(super) fn others() -> Vec<Vec<u8>> {
     let mut names = datagram_names().unwrap_or_default();
-    names.retain(|name| path_of(name).is_none_or(|path| path.is_absolute() && is_socket(path)));
+    names.retain(|name| path_of(name).is_none_or(Path::is_absolute));
+    let mut existing = names.clone();
+    let check = move || {
+        existing.retain(|name| path_of(name).is_none_or(is_socket));
+        Ok(existing)
+    };
+    // Any user can have bound a socket on a silent file server.
+    let mut names = patience::within("datagram sockets", || 0, check).unwrap_or(names);
     names.truncate(MAX_NAMES);
     names
 }

@@ -18,6 +18,7 @@ use mosix_protocol::agent::ToAgent;
 use mosix_protocol::agent::container::Container;
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
+use mosix_sys::keeper::Carried;
 use mosix_wire::capabilities::Capability;
 use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
@@ -60,6 +61,8 @@ pub(crate) struct DeputyTask {
     pub(crate) collector: Rc<Collector>,
     pub(crate) members: Members,
     pub(crate) splits: Splits,
+    /// Set while a job with a keeper would lose the group by a crash of this shim.
+    pub(crate) carried: Option<Carried>,
     pub(crate) over: bool,
 }
 
@@ -122,6 +125,7 @@ async fn at(time: Option<Instant>) {
 impl DeputyTask {
     fn new(home: Rc<Home>, plan: Plan, info: Rc<Watched<Info>>, events: mpsc::Sender<Event>, start: Option<Start>) -> Self {
         let group = info.borrow().group;
+        let body_is_gone = start.is_some();
         let (body, link, keys, origin) = match start {
             Some(start) => (None, Some(start.link), start.keys, Some(start.origin)),
             None => {
@@ -143,6 +147,7 @@ impl DeputyTask {
             files: Files::default(),
             members: Members::new(plan.members().map(|member| member.pid)),
             splits: Splits::new(origin),
+            carried: body_is_gone.then(|| Carried::announce(plan.root.pid)).flatten(),
             over: false,
             node: home.node.clone(),
             home,
@@ -154,6 +159,7 @@ impl DeputyTask {
 
     async fn end(&mut self) {
         let group = self.machine.migration_id().group;
+        self.carried.take().into_iter().for_each(Carried::release);
         self.filled();
         self.close_network().await;
         self.splits.report_all_killed().await;

@@ -141,6 +141,7 @@ impl DeputyTask {
             from: self.node.name_of(from),
             to: self.node.name_of(order.target),
             why: order.why.clone(),
+            is_why_public: false,
         }
     }
 

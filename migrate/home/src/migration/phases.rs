@@ -298,6 +298,9 @@ impl DeputyTask {
         tracing::debug!(target: "mosix_commit", "commit record: {record:?}");
         // At a hop nothing is frozen at home, and both copies end if this shim does.
         let Some(body) = self.body.clone() else { return On::Logged(record) };
+        if record == Record::Committed && self.carried.is_none() {
+            self.carried = mosix_sys::keeper::Carried::announce(self.plan.root.pid);
+        }
         if let Err(error) = body.record(record) {
             return On::LogFailed { why: format!("{error:#}") };
         }
@@ -441,6 +444,6 @@ impl DeputyTask {
 }
 
 fn maps_shared_memory(pid: i32) -> bool {
-    let maps = mosix_sys::procfs::text(pid, "maps").unwrap_or_default();
+    let maps = mosix_sys::procfs::memory_text(pid, "maps").unwrap_or_default();
     mosix_sys::procfs::maps(&maps).any(|mapping| mapping.is_shared() && mapping.name.starts_with("/dev/shm/"))
 }

@@ -24,7 +24,7 @@ use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, ProcessReply};
 use mosix_runtime::routes;
 use mosix_runtime::shared_connections::{self, Connection};
 use mosix_runtime::sys::has_ended;
-use mosix_sys::procfs::{Stat, TICKS_PER_S, field, list, numbers, status, text, threads};
+use mosix_sys::procfs::{Stat, TICKS_PER_S, field, list, memory_bytes, numbers, status, text, threads};
 use mosix_wire::frame;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
@@ -154,7 +154,7 @@ impl ProcessEntry {
     fn read(pid: i32) -> Option<Self> {
         let mut entry = Self::parse(pid, &text(pid, "stat").ok()?, &text(pid, "status").ok()?)?;
         let process = &mut entry.process;
-        process.command_line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        process.command_line = memory_bytes(pid, "cmdline").unwrap_or_default();
         process.command_line.truncate(COMMAND_LINE_BYTES);
         let program = fs::read_link(format!("/proc/{pid}/exe")).map(|path| path.into_os_string().into_vec());
         process.program = program.ok().filter(|path| path.len() < PROGRAM_BYTES).unwrap_or_default();
@@ -284,6 +284,10 @@ async fn news(home: &Home, subject: &Subject, told: &mut BTreeSet<i32>, must_be_
     let has_job = |found: &Snapshot| subject.siblings.is_some() && found.all.keys().copied().any(is_own);
     let found = home.processes.scan(&home.node.config.state_dir, |found| !must_be_new || has_job(found)).await;
     let mut news = subject.news(&found, told, is_own);
+    // All users of a holder can read the arguments of a proxy. A guest that asks for them is recalled.
+    for process in news.begun.iter_mut().filter(|_| subject.holder != home.node.id()) {
+        process.command_line.clone_from(&process.comm);
+    }
     // The scan may be older than a leader.
     news.ended.extend(subject.leaders.borrow_mut().extract_if(.., |pid| !found.all.contains_key(pid) && has_ended(*pid)));
     told.retain(|pid| !news.ended.contains(pid));

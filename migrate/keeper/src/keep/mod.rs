@@ -2,14 +2,16 @@
 
 mod restore;
 mod serve;
+mod signals;
 mod streams;
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
-use anyhow::{Context, Result};
-use mosix_criu::freezer::Freezer;
+use anyhow::{Context, Result, ensure};
+use mosix_criu::freezer::{Freezer, enter_cgroup};
 use mosix_wire::jobs::{Input, Stream};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
@@ -66,6 +68,7 @@ pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order, pace: Pace, sock
     let _lock = folder.lock("keeper")?;
     let job = Examination::load(folder)?;
     detach(site, job.layout.pids.iter().copied().max().unwrap_or(1))?;
+    let _cgroup = OwnCgroup::enter(site, folder)?;
     let mut streams = streams::Streams::create(folder, &job.layout, sockets)?;
     let keeper = serve::Keeper::new(site, folder, order.epoch)?;
     let manifest = restore::provide_files(site, folder, order, &job)?;
@@ -83,11 +86,14 @@ pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order, pace: Pace, sock
 pub(crate) fn start(site: &Site, folder: &Folder) -> Result<()> {
     let _lock = folder.lock("keeper")?;
     detach(site, 1)?;
+    let _cgroup = OwnCgroup::enter(site, folder)?;
     let mut launch = Launch::load(folder)?.context("the job has been removed")?;
+    let has_run = folder.record()?.is_some_and(|record| !record.roots.is_empty());
     let (pid, outputs) = launch.spawn(&site.limits)?;
     let commit = || {
-        if launch.has_rebooted() {
-            Log::open(folder)?.append(Stream::Stderr, launch.take_retry(folder, "its home went down")?.as_bytes())?;
+        if has_run {
+            let why = if launch.has_rebooted() { "its home went down" } else { "its keeper was killed" };
+            Log::open(folder)?.append(Stream::Stderr, launch.take_retry(folder, why)?.as_bytes())?;
         }
         let streams = streams::Streams::of_outputs(outputs)?;
         crate::answer(Ok(pid));
@@ -99,6 +105,34 @@ pub(crate) fn start(site: &Site, folder: &Folder) -> Result<()> {
     crate::answer(Ok(()));
     keeper.serve(streams, None);
     Ok(())
+}
+
+/// The cgroup of a job with retries. It holds what is left of an attempt whose keeper was killed.
+struct OwnCgroup(Freezer);
+
+impl OwnCgroup {
+    /// Ends the processes of the last attempt first.
+    fn enter(site: &Site, folder: &Folder) -> Result<Option<Self>> {
+        const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+        if Launch::load(folder)?.is_none_or(|launch| launch.retries() == 0) {
+            return Ok(None);
+        }
+        let dir = site.cgroups[2].join(folder.0.file_name().context("the job has no name")?);
+        let left = Freezer::known(&dir);
+        left.kill()?;
+        ensure!(left.remove_within(EXIT_TIMEOUT) || !left.holds_anybody(), "the processes of its last attempt do not exit");
+        let own = Freezer::create(dir)?;
+        own.enter(0)?;
+        Ok(Some(Self(own)))
+    }
+}
+
+impl Drop for OwnCgroup {
+    fn drop(&mut self) {
+        if self.0.dir().parent().is_some_and(|parent| enter_cgroup(parent, 0).is_ok()) {
+            self.0.remove();
+        }
+    }
 }
 
 /// A keeper adopts the children of each process that it kills.

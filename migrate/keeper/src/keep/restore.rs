@@ -21,7 +21,7 @@ use crate::links::Examination;
 use crate::rights::Rights;
 use crate::save::TYPED;
 use crate::store::{Folder, load};
-use crate::{NAME, Site, archive};
+use crate::{NAME, Site};
 
 /// Verifies the images, puts back what a boot has deleted, and fails unless the job's files are as it left them.
 pub(super) fn provide_files(site: &Site, folder: &Folder, order: &Order, job: &Examination) -> Result<Manifest> {
@@ -33,8 +33,8 @@ pub(super) fn provide_files(site: &Site, folder: &Folder, order: &Order, job: &E
         site.features.lacks(layout.features)
     );
     let has_rebooted = layout.boot != crate::store::kernel_boot();
-    for (index, archive) in layout.archives.iter().enumerate() {
-        archive.unpack((layout.uid, layout.gid), &archive::file_in(&dir, index), has_rebooted)?;
+    for saved in job.archives(folder) {
+        saved.provide(has_rebooted, order.force && (saved.is_missing() || layout.misses_file_below(&saved.archive.path)))?;
     }
     job.links.fifos.iter().try_for_each(|fifo| fifo.provide(layout))?;
     layout.expect_as_saved(order.force)?;

@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_wire::jobs::{Input, Stream};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::Signal;
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::process::{WaitOptions, wait};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use super::signals::Signals;
 use super::streams::Streams;
 use super::{Reply, Request};
 use crate::Site;
@@ -49,7 +48,7 @@ pub(super) struct Keeper {
     /// The number of its statuses on disk.
     stored: usize,
     listener: UnixListener,
-    exits: SignalFd,
+    signals: Signals,
     /// Clients with their [`Request::Await`].
     waiters: VecDeque<(UnixStream, u64, usize)>,
 }
@@ -64,7 +63,6 @@ impl Keeper {
         let progress = folder.progress()?;
         let mut launch = Launch::load(folder)?.filter(|launch| launch.retries() > 0);
         launch.iter_mut().filter(|launch| launch.has_rebooted()).try_for_each(|launch| launch.store(folder))?;
-        let signals = [Signal::SIGCHLD, Signal::try_from(mosix_sys::keeper::LOSS)?].into_iter().collect();
         Ok(Self {
             folder: folder.clone(),
             launch: launch.map(|launch| (launch, site.limits.clone())),
@@ -76,7 +74,7 @@ impl Keeper {
             stored: progress.statuses.len(),
             progress,
             listener,
-            exits: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
+            signals: Signals::new()?,
             waiters: VecDeque::new(),
         })
     }
@@ -102,8 +100,11 @@ impl Keeper {
             self.waiters.retain(|(_, offset, ended)| self.log.end <= *offset && self.stored == *ended);
             let flows = has_room && is_stored;
             let outputs = streams.own.iter().filter(|(stream, _)| flows && **stream != Stream::Stdin).map(|(_, file)| file.as_fd());
-            let mut all: Vec<_> =
-                outputs.chain([self.listener.as_fd(), self.exits.as_fd()]).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            let mut all: Vec<_> = outputs
+                .chain([self.listener.as_fd()])
+                .chain(self.signals.descriptors())
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
+                .collect();
             let timeout = if flows { shell.map(|_| SHELL_POLL_MS) } else { Some(RETRY_MS) };
             let _ = poll(&mut all, PollTimeout::from(timeout));
             if let Some(shell) = shell.filter(|_| checked.elapsed() >= Duration::from_millis(SHELL_POLL_MS.into())) {
@@ -125,6 +126,8 @@ impl Keeper {
                 continue;
             }
             match exit {
+                // Without a status the job starts again after the boot.
+                Ok(Some((_, status))) if self.signals.is_shutdown && status.as_raw() != 0 && self.may_retry() => {}
                 Ok(Some((pid, status))) if self.roots.contains_key(&pid.as_raw_pid()) && !self.is_superseded() => {
                     self.read(streams, DRAIN_READS);
                     self.progress.statuses.entry(self.roots[&pid.as_raw_pid()]).or_insert(status.as_raw());
@@ -141,21 +144,22 @@ impl Keeper {
 
     /// Returns whether a loss has ended the job's processes.
     fn take_signals(&mut self, streams: &mut Streams) -> bool {
-        let signals = std::iter::from_fn(|| self.exits.read_signal().ok().flatten());
-        let losses = signals.filter(|signal| signal.ssi_signo.cast_signed() == mosix_sys::keeper::LOSS).count();
-        let may_retry = self.launch.as_ref().is_some_and(|(launch, _)| launch.retries() > 0);
-        if losses == 0 || !may_retry || !self.progress.statuses.is_empty() || self.is_superseded() {
+        if !self.signals.take_loss() || self.signals.is_shutdown || !self.may_retry() {
             return false;
         }
         super::kill_descendants();
         // Other processes of this attempt may have been lost with the same node.
-        while let Ok(Some(_)) = self.exits.read_signal() {}
+        self.signals.take_loss();
         self.read(streams, DRAIN_READS);
         if let Err(error) = self.retry(streams) {
             self.unwritten.push_back((Stream::Stderr, format!("mosix: the job cannot start again: {error:#}\n").into()));
             self.progress.statuses.extend(self.roots.values().map(|root| (*root, libc::SIGKILL)));
         }
         true
+    }
+
+    fn may_retry(&self) -> bool {
+        self.launch.as_ref().is_some_and(|(launch, _)| launch.retries() > 0) && self.progress.statuses.is_empty() && !self.is_superseded()
     }
 
     fn retry(&mut self, streams: &mut Streams) -> Result<()> {

@@ -139,9 +139,12 @@ impl Layout {
     pub(crate) fn expect_as_saved(&self, may_differ: bool) -> Result<()> {
         let needed = || self.files.iter().filter(|file| file.how >= Use::Place);
         let find = |UsedFile { path, .. }: &UsedFile| {
-            look(path).with_context(|| format!("{} is missing: put it back, or mount its file system", path.display()))
+            let saved = self.archives.iter().map(|archive| &archive.path).find(|saved| path.starts_with(saved));
+            let remedy =
+                saved.map_or("mount its file system".into(), |it| format!("get all saved files of {} with `resume --force`", it.display()));
+            look(path).with_context(|| format!("{} is missing: put it back, or {remedy}", path.display()))
         };
-        // Missing files are reported first, because `--force` does not help then.
+        // Missing files are reported first, because the job cannot do without them.
         for (file, (found, _)) in needed().zip(needed().map(find).collect::<Result<Vec<_>>>()?) {
             let name = file.path.display();
             // Taking a lock file often truncates it.
@@ -153,6 +156,11 @@ impl Layout {
             ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
         }
         Ok(())
+    }
+
+    /// Whether a file or directory without which the job cannot resume is missing at or below this path.
+    pub(crate) fn misses_file_below(&self, top: &Path) -> bool {
+        self.files.iter().any(|file| file.how >= Use::Place && file.path.starts_with(top) && look(&file.path).is_none())
     }
 
     /// Whether this job has a lock on a file that the other one uses.

@@ -21,6 +21,7 @@ use mosix_sys::procfs::Stat;
 use serde::{Deserialize, Serialize};
 pub use unix::connect;
 
+use crate::archive;
 use crate::layout::Layout;
 use crate::store::{self, Folder};
 
@@ -69,6 +70,18 @@ impl Partner {
 }
 
 impl Examination {
+    /// The directories and files that were saved with the job.
+    pub(crate) fn archives(&self, folder: &Folder) -> impl Iterator<Item = archive::Saved<'_>> {
+        let (images, owner, boot) = (folder.images(), (self.layout.uid, self.layout.gid), self.links.boot.as_str());
+        let archives = self.layout.archives.iter().enumerate();
+        archives.map(move |(index, archive)| archive::Saved { archive, file: archive::file_in(&images, index), owner, boot })
+    }
+
+    /// Before a shutdown: keeps files that were deleted while the job was parked from returning. A new archive may take `room` bytes.
+    pub fn forget_deleted(&self, folder: &Folder, room: u64) -> Result<()> {
+        self.archives(folder).try_for_each(|saved| saved.forget_deleted(room))
+    }
+
     /// Examines the job with these roots, which CRIU may hold.
     pub(crate) fn of(roots: &[i32], is_held: bool) -> Result<Self> {
         let (first, others) = roots.split_first().context("the job has just ended")?;

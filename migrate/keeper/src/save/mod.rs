@@ -16,6 +16,7 @@ use mosix_criu::freezer::{Freezer, JOB_PREFIX, enter_or_gone};
 use mosix_criu::images::{calls, external, terminals};
 use mosix_eligibility::facts::descendants;
 use mosix_protocol::local::MoveError;
+use mosix_sys::cgroup::Cgroup;
 use mosix_sys::procfs::{self, Stat};
 use mosix_wire::checkpoint::{self, Checkpoint};
 use mosix_wire::jobs::Stream;
@@ -151,7 +152,7 @@ fn cgroup_of(site: &Site, pid: i32) -> Result<PathBuf> {
 fn gather(site: &Site, roots: &[i32], own: &Path, freezer: &Freezer) -> Result<()> {
     const MAX_ROUNDS: usize = 16;
     // A shim takes this lock when it freezes a process for a move.
-    let _turn = File::open(&site.cgroups[0]).and_then(|dir| dir.lock().map(|()| dir))?;
+    let _turn = Cgroup::new(&site.cgroups[0]).lock_file().and_then(|file| file.lock().map(|()| file))?;
     let is_moving = |dir: &Path| site.cgroups[..2].iter().any(|root| dir.starts_with(root)) || dir.to_string_lossy().contains(JOB_PREFIX);
     for _ in 0..MAX_ROUNDS {
         let all = roots.iter().map(|root| descendants(*root)).collect::<Result<Vec<_>, _>>()?.concat();

@@ -52,6 +52,9 @@ pub struct Record {
     pub gid: u32,
     /// Its command line.
     pub command: String,
+    /// The name of its first program. Empty in the records of earlier releases.
+    #[serde(default)]
+    pub program: String,
     /// The processes whose parent the keeper has replaced, in the order of their pipeline.
     pub roots: Vec<i32>,
     /// What the keeper has taken over.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use mosix_eligibility::facts::Mount;
@@ -23,6 +23,8 @@ pub(super) struct Scan {
     table: String,
     boot: String,
     marks: BTreeMap<String, TreeMark>,
+    /// The FUSE mounts of other users than root.
+    of_users: Vec<PathBuf>,
     /// Without those that later mounts hide.
     pub(super) mounts: Vec<Mount>,
 }
@@ -34,10 +36,20 @@ impl Scan {
         let cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         let marks = if cache.0 == table { cache.1.clone() } else { BTreeMap::new() };
         drop(cache);
-        Self { mounts: visible(&table), table, boot, marks }
+        let is_users = |options: &str| options.split(',').any(|option| option.strip_prefix("user_id=").is_some_and(|uid| uid != "0"));
+        let of_users = procfs::mounts(&table).filter(|mount| is_users(mount.super_options)).map(|mount| mount.mount_point()).collect();
+        Self { mounts: visible(&table), of_users, table, boot, marks }
+    }
+
+    /// Whether a user runs the file server of this mount point, and so could keep a scan waiting.
+    pub(super) fn is_users(&self, path: &str) -> bool {
+        self.of_users.iter().any(|mount| Path::new(path).starts_with(mount))
     }
 
     pub(super) fn mark(&mut self, path: &str) -> TreeMark {
+        if self.is_users(path) {
+            return TreeMark::Unusable;
+        }
         if let Some(mark) = self.marks.get(path) {
             return mark.clone();
         }

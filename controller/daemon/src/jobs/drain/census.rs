@@ -46,7 +46,7 @@ pub(super) async fn take(jobs: &Jobs, caller: Caller, known: Vec<i32>) -> Result
             let note = system.map(|system| format!("it belongs to {system}, and would resume outside of it: drain the node there first"));
             found.extend(describe(roots, anchor, JobRow { note, ..JobRow::default() }));
         }
-        for job in disk.all().into_iter().filter(|job| *job.state() == State::Running) {
+        for job in disk.live().into_iter().filter(|job| *job.state() == State::Running) {
             let Some(keeper) = job.keeper() else { continue };
             let row = JobRow { job: Some(job.record.name), ..JobRow::default() };
             found.extend(describe(table.children(keeper), Some(Anchor::Keeper(keeper)), row));

@@ -203,7 +203,7 @@ impl<'a> Draining<'a> {
     /// Saves the directories of ended jobs that a boot would delete.
     async fn save_results(&mut self) -> Result<()> {
         let ended: Vec<Job> =
-            blocking(&self.jobs.disk, |disk| Ok(disk.all().into_iter().filter(Job::has_results_at_risk).collect())).await?;
+            blocking(&self.jobs.disk, |disk| Ok(disk.live().into_iter().filter(Job::has_results_at_risk).collect())).await?;
         for job in ended {
             let row = list::row(self.jobs, &job).await?;
             let _claim = self.jobs.claim(&job.record.name)?;
@@ -222,7 +222,7 @@ impl<'a> Draining<'a> {
             commits.push(saving.prepare_commit(None, Some(store::boot()))?);
         }
         saving::commit(self.jobs, &mut commits).await?;
-        self.savings.iter().filter_map(Saving::record).for_each(|record| self.jobs.note(&record.name, "is parked by a drain"));
+        self.savings.iter().filter_map(Saving::record).for_each(|record| self.jobs.note(record, "is parked by a drain"));
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use mosix_protocol::local::MoveError;
 use mosix_runtime::Node;
 use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_in_background};
 use mosix_runtime::sys::has_ended;
-use rustix::fs::{FlockOperation, flock};
+use mosix_sys::cgroup::Cgroup;
 
 use super::lock;
 
@@ -69,7 +69,7 @@ impl BodyFreezer {
         /// Limit of rounds: a tree that forks faster than this is not caught.
         const MAX_ROUNDS: usize = 16;
         // Another shim may be about to move a part of the tree. The second one to take this lock gives up.
-        let turn = std::fs::File::open(&self.roots.guests).and_then(|dir| Ok(flock(&dir, FlockOperation::LockExclusive).map(|()| dir)?));
+        let turn = Cgroup::new(&self.roots.guests).lock_file().and_then(|file| file.lock().map(|()| file));
         let _turn = turn.with_context(|| format!("cannot lock the cgroup {}", self.roots.guests.display()))?;
         // CRIU needs the kernel's own files. `mosixd` mounts no overlays while the lock is held, nor in a freezer.
         stubs.iter().copied().for_each(mosix_sys::procfs::remove_overlays);

@@ -5,11 +5,14 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::fs::{FlockOperation, flock};
 
 const NAME: &str = "numbers.lock";
+/// The waiting thread also keeps leases, and the other shim may be stopped.
+const MAX_WAIT: Duration = Duration::from_millis(250);
+const PAUSE: Duration = Duration::from_micros(200);
 
 /// This shim's claims, and a view of those of other shims.
 #[derive(Debug)]
@@ -34,13 +37,15 @@ impl Claims {
         self.file.get()
     }
 
-    /// Claims the range that `choose` returns. No other shim chooses at the same time.
+    /// Claims the range that `choose` returns. No other shim chooses at the same time, unless it takes longer than [`MAX_WAIT`].
     pub(super) fn claim(&self, choose: impl FnOnce() -> i32) -> i32 {
-        let Some(file) = self.file() else { return choose() };
-        let _ = flock(file, FlockOperation::LockExclusive);
+        let (Some(file), begun) = (self.file(), Instant::now()) else { return choose() };
+        while file.try_lock().is_err() && begun.elapsed() < MAX_WAIT {
+            std::thread::sleep(PAUSE);
+        }
         let range = choose();
         self.lock(libc::F_RDLCK, range);
-        let _ = flock(file, FlockOperation::Unlock);
+        let _ = file.unlock();
         range
     }
 

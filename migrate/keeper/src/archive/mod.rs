@@ -1,5 +1,7 @@
 //! Directories and files that are saved with a job. [`mosix_copy`] packs and unpacks them as the job's user.
 
+mod original;
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Seek;
@@ -14,6 +16,9 @@ use mosix_sys::procfs;
 use rustix::fs::{Mode, OFlags, XattrFlags, fchmod, fsetxattr, fstat, mkdirat, open, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+
+use self::original::Identity;
+pub(crate) use self::original::Saved;
 
 const ACCESS_ACL: &str = "system.posix_acl_access";
 /// The mode of a leading directory from its creation until it has its owner. It lets the next attempt complete the work.
@@ -37,6 +42,9 @@ pub struct Archive {
     /// The job's groups; `None` for those of the user database.
     #[serde(default)]
     groups: Option<Vec<u32>>,
+    /// What was at `path` when it was packed.
+    #[serde(default)]
+    original: Option<Identity>,
 }
 
 /// Path of the archive with this index.
@@ -52,7 +60,7 @@ impl Archive {
         let directories = all.iter().rev().skip(1).filter(|it| it.is_dir()).map(|it| ((it.uid(), it.gid()), it.mode() & 0o7777)).collect();
         let mut acls: Vec<_> = path.ancestors().filter(|dir| dir.parent().is_some()).map(access_acl).collect();
         acls.reverse();
-        Ok(Self { path: path.to_owned(), directories, is_directory: path.is_dir(), acls, groups: None })
+        Ok(Self { path: path.to_owned(), directories, is_directory: path.is_dir(), acls, groups: None, original: Identity::of(path) })
     }
 
     /// Packs and unpacks with the groups of this process.
@@ -95,14 +103,19 @@ impl Archive {
 
     /// Adds the files that are missing. If the machine `has_rebooted`, older files are replaced, too: they come from the archive of a job that
     /// was saved earlier. Files with equal contents keep their inodes.
-    pub(crate) fn unpack(&self, owner: Owner, from: &Path, has_rebooted: bool) -> Result<()> {
-        if fs::read_to_string(unpacked_marker(from)).is_ok_and(|boot| boot == crate::store::kernel_boot()) {
-            return Ok(());
-        }
+    fn unpack(&self, owner: Owner, from: &Path, has_rebooted: bool) -> Result<()> {
         if let Some(found) = fs::symlink_metadata(&self.path).ok().filter(|_| has_rebooted && !self.is_directory) {
             expect_owner(found.uid(), owner.0).with_context(|| self.cannot_unpack())?;
         }
         self.apply(owner, &self.open(owner, from)?, if has_rebooted { Rule::KeepNewer } else { Rule::KeepAll }).map(drop)
+    }
+
+    /// Fails if another user has put something in the place of the `original`.
+    fn expect_same_owner(&self, owner: Owner, original: Option<Identity>) -> Result<()> {
+        let saved = self.directories.last().filter(|_| self.is_directory).map_or(owner.0, |((uid, _), _)| *uid);
+        let is_new = if original.is_some() { Identity::of(&self.path) != original } else { self.is_directory };
+        let found = fs::symlink_metadata(&self.path).ok().filter(|_| is_new);
+        found.map_or(Ok(()), |found| expect_owner(found.uid(), saved)).with_context(|| self.cannot_unpack())
     }
 
     pub(crate) fn open(&self, owner: Owner, from: &Path) -> Result<Bundle> {
@@ -157,15 +170,6 @@ fn access_acl(path: &Path) -> Option<Vec<u8>> {
     let mut value = vec![0; 64 << 10];
     let length = rustix::fs::getxattr(path, ACCESS_ACL, &mut value[..]).ok()?;
     Some(value[..length].to_vec())
-}
-
-/// Makes [`Archive::unpack`] skip this archive until the next boot. After a merge it would bring back what the user has deleted.
-pub(crate) fn mark_unpacked(archive: &Path) -> Result<()> {
-    Ok(fs::write(unpacked_marker(archive), crate::store::kernel_boot())?)
-}
-
-fn unpacked_marker(archive: &Path) -> PathBuf {
-    archive.with_extension("unpacked")
 }
 
 /// The directory for temporary archives.
