@@ -17,10 +17,8 @@ pub const SERVED_CALL_WORK_S: f64 = 100e-6;
 pub const TICK_S: f64 = 0.015;
 /// A job sleeps until this age at most, unless it is leaving. With the next round and its release, it starts within 0.25 s.
 pub const MAX_SLEEP_S: f64 = 0.2;
-/// A job is left to balancing if there is no verdict on its siblings at this age.
-const MAX_UNKNOWN_S: f64 = 2.0;
-/// With a verdict, it keeps its turn to leave for this much longer.
-const MAX_QUEUE_S: f64 = 8.0;
+/// A job that has not left at this age is left to balancing.
+const MAX_QUEUE_S: f64 = 10.0;
 /// The part of that work, and of serving files, that home does.
 const HOME_SHARE: f64 = 0.4;
 /// Jobs leave if that relieves home of this many times the work that it causes there.
@@ -244,12 +242,12 @@ pub fn dispatch(params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[T
 
 /// Decides about the oldest waiting job. The figures of `home` do not count the waiting jobs.
 pub fn dispatch_for(way: Way, params: &Params, job: &Waiting<'_>, home: &Figures, targets: &[Target]) -> Dispatch {
-    let (usage, kappa, limit_s) = match job.forecast {
+    let (usage, kappa) = match job.forecast {
         Forecast::Stays => return Dispatch::Run,
-        Forecast::Unknown => (Usage::default(), job.kappa, MAX_UNKNOWN_S),
-        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s(way) / usage.work_s, MAX_UNKNOWN_S + MAX_QUEUE_S),
+        Forecast::Unknown => (Usage::default(), job.kappa),
+        Forecast::Gains(usage) => (usage, job.kappa + usage.overhead_s(way) / usage.work_s),
     };
-    if home.has_free_cpu() || job.age_s >= limit_s {
+    if home.has_free_cpu() || job.age_s >= MAX_QUEUE_S {
         return Dispatch::Run;
     }
     let time = |node: &Figures, kappa| (1.0 + job.affinity.at_birth(node.node, home.node)) * time_per_work(node, kappa);
@@ -375,7 +373,7 @@ mod tests {
         let unknown = Waiting { forecast: Forecast::Unknown, ..job(&any) };
         assert_eq!(on_busy_home(unknown), Dispatch::Wait);
         assert_eq!(on_busy_home(Waiting { age_s: MAX_SLEEP_S, ..unknown }), Dispatch::Defer);
-        assert_eq!(on_busy_home(Waiting { age_s: MAX_UNKNOWN_S, ..unknown }), Dispatch::Run);
+        assert_eq!(on_busy_home(Waiting { age_s: MAX_QUEUE_S, ..unknown }), Dispatch::Run);
         assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 1), &[]), Dispatch::Run, "no node could take it");
         assert_eq!(dispatch(&Params::default(), &unknown, &node(0, 0), &[Target { figures: node(1, 0), is_busy: false }]), Dispatch::Run);
     }
