@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -135,7 +136,7 @@ impl Daemon {
     }
 
     fn launch(&self, node: &Node) -> Result<()> {
-        let log = File::options().create(true).append(true).open(&self.log).map_err(failed("opening a log"))?;
+        let log = File::options().create(true).append(true).mode(0o600).open(&self.log).map_err(failed("opening a log"))?;
         let exec = Exec::new([self.program.as_os_str(), "--config".as_ref(), self.config.as_os_str()]);
         let exec = exec.env("STATE_DIRECTORY", self.config.with_extension("disk")).throttled(self.is_throttled);
         *self.child() = Some(node.spawn(exec.stderr(log))?);

@@ -28,7 +28,12 @@ short_output() {
 }
 
 deleted() {
-    local dir=$(as mktemp -d -p /tmp)
+    deleted_in /tmp
+    deleted_in /dev/shm
+}
+
+deleted_in() {
+    local dir=$(as mktemp -d -p "$1")
     cd "$dir"
     as touch 1.order 2.order
     local job=$(as mosixctl run --detach perl -e 'sleep 1 until -e "go"; print <*.order>')
@@ -57,13 +62,13 @@ def until(is_true):
     while not is_true(): time.sleep(0.05)
 shell, terminal = pty.fork()
 if shell == 0: os.execvp('bash', ['bash', '--norc'])
-for _ in range(4):
+for round in range(6):
     os.write(terminal, b'sleep 600 | tee log\n')
     until(lambda: count('^(sleep 600|tee log)') == 2)
     job = re.search(r'job (\S+-\d+)', ctl('park', os.tcgetpgrp(terminal)).stdout)[1]
     ctl('resume', job).check_returncode()
     until(lambda: count('^[^ ]*mosixctl .*--watchdog') == 2)
-    os.write(terminal, b'\x03')
+    os.write(terminal, b'\x03') if round % 2 else os.killpg(os.tcgetpgrp(terminal), 2)
     status = ctl('wait', job).returncode
     until(lambda: os.tcgetpgrp(terminal) == shell)
     os.write(terminal, b'echo statuses \${PIPESTATUS[@]}.\n')

@@ -290,8 +290,12 @@ pub fn main() -> ExitCode {
         mosix_keeper::run_task();
         return ExitCode::SUCCESS;
     }
-    while std::env::args_os().skip(1).eq([mosix_keeper::IDLE_ARGUMENT]) {
-        std::thread::park();
+    if std::env::args_os().skip(1).eq([mosix_keeper::IDLE_ARGUMENT]) {
+        // With a PAM session, systemd 252 never sees a service of the type `exec` start.
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        loop {
+            std::thread::park();
+        }
     }
     // Does not return if a shell asks for completions.
     clap_complete::CompleteEnv::with_factory(command).var(complete::VARIABLE).complete();

@@ -121,6 +121,7 @@ impl Drain<'_> {
 
     fn sleep(&self) -> Result<()> {
         ensure!(self.options.node.is_none(), "run `node suspend` and `node wake` on that node itself");
+        ensure!(nix::unistd::geteuid().is_root(), "only root may suspend or wake a node");
         if self.options.stance == Wanted::Wake {
             crate::suspend::end(self.client)?;
             return self.output.print(&serde_json::json!({ "suspended": false }), || "this node is as before `node suspend`\n".to_owned());

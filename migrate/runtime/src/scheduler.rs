@@ -141,7 +141,12 @@ impl Scheduler {
 
     /// Adds an entry for `explain`.
     pub fn note(&self, rule: &str, key: u64, text: String) {
-        self.tell(FromShim::Note { rule: rule.to_owned(), key, text });
+        self.tell(FromShim::Note { uid: None, rule: rule.to_owned(), key, text });
+    }
+
+    /// The same about a process of user `uid` that is about to end.
+    pub fn note_for(&self, uid: u32, rule: &str, key: u64, text: String) {
+        self.tell(FromShim::Note { uid: Some(uid), rule: rule.to_owned(), key, text });
     }
 
     /// Adds to the event log an event of the move that began with the admission request `request`.

@@ -323,6 +323,9 @@ pub enum FromShim {
     },
     /// For `explain`.
     Note {
+        /// The user who may read it, if the process may be gone.
+        #[serde(default)]
+        uid: Option<u32>,
         /// Kind of event.
         rule: String,
         /// Policy key.

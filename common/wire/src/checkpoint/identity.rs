@@ -34,6 +34,14 @@ impl FileIdentity {
         Some(Self { inode: found.ino(), born, tail: has_tail.then(|| format!("{:016x}", xxh3_64(&tail))) })
     }
 
+    /// Whether this file has another name in its directory now, and is whole.
+    #[must_use]
+    pub fn is_beside(&self, file: &SavedFile) -> bool {
+        let entries = file.path.parent().into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+        let mut same = entries.filter(|entry| entry.metadata().is_ok_and(|found| found.ino() == self.inode && found.len() >= file.bytes));
+        same.any(|entry| Self::of(&SavedFile { path: entry.path(), bytes: file.bytes }).is_some_and(|found| found.tail == self.tail))
+    }
+
     /// Whether another file is at the path now, and is no copy of this one.
     #[must_use]
     pub fn is_replaced(&self, file: &SavedFile) -> bool {

@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_wire::jobs::{Action, Answer, Bytes, Input, JobRow, JobState, Stream};
-use nix::libc::{SI_KERNEL, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
+use nix::libc::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use nix::poll::{PollFd, PollFlags, poll};
-use signal_hook::iterator::SignalsInfo;
-use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use signal_hook::iterator::Signals;
 use signal_hook::low_level::{emulate_default_handler, raise};
 
 use super::Which;
@@ -59,7 +58,6 @@ pub(crate) struct Options {
     parent: Option<i32>,
 }
 
-type Signals = SignalsInfo<WithRawSiginfo>;
 /// Where the job's output goes.
 type Sinks = BTreeMap<Stream, File>;
 
@@ -161,7 +159,7 @@ pub(super) fn execute(options: &Options, client: &Client) -> Result<ExitCode> {
         (Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2])?, job.clone(), outputs.is_some());
     // Only now, because until here other signals than SIGKILL end this process without notice. It can do without a watchdog.
     let _watchdog = root.and_then(|root| Watchdog::start(client, &job.name, root).ok());
-    thread::Builder::new().spawn(move || forward_signals(copy, signals, root, relays))?;
+    thread::Builder::new().spawn(move || forward_signals(copy, signals, root))?;
     if options.stopped {
         // This process was stopped, too, and has been continued.
         let row = job.describe()?;
@@ -312,15 +310,8 @@ fn send(job: &mut Remote, stream: Stream, mut bytes: &[u8]) -> Result<()> {
     }
 }
 
-/// The keyboard's signals are for the whole job, others for the `root` alone. Each stand-in of a pipeline gets the former, and the one
-/// that `relays` passes them on: if a command ended before the next one had its signal, that one would read end-of-file, and succeed.
-fn forward_signals(mut job: Remote, mut signals: Signals, root: Option<i32>, relays: bool) {
-    for signal in &mut signals {
-        let number = signal.si_signo;
-        if !relays && signal.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&number) {
-            continue;
-        }
-        let root = root.filter(|_| !relays || ![SIGINT, SIGQUIT].contains(&number));
+fn forward_signals(mut job: Remote, mut signals: Signals, root: Option<i32>) {
+    for number in &mut signals {
         if number == SIGTSTP {
             let mut terminal = terminal();
             terminal.reset();

@@ -29,12 +29,16 @@ pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
     )
 }
 
-/// Fails if the process would continue behind a hole, or behind output that is gone. A log that was rotated by a rename is no such case.
+/// Fails if the process would continue behind a hole, or behind output that is gone. A log that it appends to may have been renamed beside it.
 pub(super) fn expect_whole(dir: &Path, manifest: &Manifest) -> Result<(), CheckpointError> {
     let (changed, open) = (Changed::find(manifest, false), written::written(dir).unwrap_or_default());
     let has_offset =
         |file: &SavedFile| open.iter().any(|it| written::path_of(it) == file.path && it.flags.cast_signed() & nix::libc::O_APPEND == 0);
-    let replaced = changed.replaced.iter().filter(|file| is_shorter(file) && has_offset(file));
+    let is_rotated = |file: &SavedFile| {
+        let mut all = manifest.checkpoint.files.iter().zip(&manifest.identities);
+        !has_offset(file) && all.any(|(saved, identity)| saved.path == file.path && identity.as_ref().is_some_and(|it| it.is_beside(file)))
+    };
+    let replaced = changed.replaced.iter().filter(|file| is_shorter(file) && !is_rotated(file));
     let short: Vec<&SavedFile> = changed.shortened.iter().chain(replaced).copied().collect();
     if short.is_empty() { Ok(()) } else { Err(CheckpointError::OutputLost { dir: dir.to_owned(), files: files(short) }) }
 }

@@ -43,6 +43,12 @@ pub(crate) async fn act(jobs: &Jobs, caller: Caller, name: &str, action: Action)
     match action {
         Action::Wait => {}
         Action::Resume { force } => resumption::resume(jobs, &mut job, force).await?,
+        Action::Signal { number: number @ (libc::SIGINT | libc::SIGQUIT), root: Some(root) } if *job.state() == State::Running => {
+            let interrupt = Signal::try_from(number)?;
+            if jobs.interrupts.borrow_mut().is_new(name, interrupt, root, std::time::Instant::now()) {
+                signal(&mut job, interrupt, None).await?;
+            }
+        }
         Action::Signal { number, root } => signal(&mut job, Signal::try_from(number)?, root).await?,
         Action::Read { from, .. } => return read(jobs, &job, from).await,
         // Input that reaches a job after its dump would be lost.

@@ -24,6 +24,7 @@ mod disk;
 pub(crate) mod drain;
 mod gather;
 mod handover;
+mod interrupts;
 pub(crate) mod list;
 pub(crate) mod overview;
 pub(crate) mod peers;
@@ -82,6 +83,7 @@ pub(crate) struct Jobs {
     /// Begins those rounds.
     has_started: Notify,
     sessions: sessions::Sessions,
+    interrupts: RefCell<interrupts::Interrupts>,
 }
 
 /// Who asks.
@@ -129,6 +131,7 @@ impl Jobs {
             is_watching: Cell::new(false),
             has_started: Notify::new(),
             sessions: sessions::Sessions::default(),
+            interrupts: RefCell::default(),
         }
     }
 

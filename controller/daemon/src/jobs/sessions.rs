@@ -37,7 +37,7 @@ impl Sessions {
         }
         drop(open);
         let mut command = Command::new("systemd-run");
-        command.args(["--quiet", "--collect", "--service-type=exec", "--description=Session for MOSIX jobs"]);
+        command.args(["--quiet", "--collect", "--service-type=notify", "--description=Session for MOSIX jobs"]);
         command.args([format!("--unit={UNIT_PREFIX}{uid}"), format!("--uid={uid}")]);
         command.args(["PAMName=mosix", "Before=mosix-drain.service", "Restart=always"].map(|property| format!("--property={property}")));
         command.arg(service::mosixctl()).arg(mosix_keeper::IDLE_ARGUMENT);

@@ -58,9 +58,9 @@ pub(crate) async fn run(jobs: Rc<Jobs>) {
     }
 }
 
-/// The users whose jobs have keepers, and whether a job has just lost its own.
+/// The users whose jobs run or are parked, and whether a job has just lost its own.
 fn survey(found: &[Job]) -> (BTreeSet<u32>, bool) {
-    let (kept, others): (Vec<&Job>, Vec<&Job>) = found.iter().partition(|job| job.folder.has_keeper());
+    let (kept, others): (Vec<&Job>, Vec<&Job>) = found.iter().partition(|job| *job.state() == State::Parked || job.folder.has_keeper());
     let has_loss = others.iter().any(|job| job.record.error.is_none() && start::is_due_again(job).unwrap_or(false));
     (kept.iter().map(|job| job.record.uid).collect(), has_loss)
 }

@@ -120,8 +120,11 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Heard { record } => scheduler.report(Feedback::Heard(record)),
         FromShim::Unreachable { name } => scheduler.report(Feedback::Unreachable(name)),
         FromShim::Members => daemon.membership.is_written(),
-        FromShim::Note { rule, key, text } => {
-            scheduler.remember(&rule, Some(key), text);
+        FromShim::Note { uid, rule, key, text } => {
+            match uid {
+                Some(_) => scheduler.remember_for(uid, &rule, Some(key), text),
+                None => scheduler.remember(&rule, Some(key), text),
+            }
             if rule == "lost" {
                 checkpoints::lost(&daemon.checkpoints, key, Duration::ZERO);
             }

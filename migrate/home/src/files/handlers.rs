@@ -84,7 +84,7 @@ impl DeputyTask {
         let file = file.map_or_else(|| "a file".to_owned(), |file| file.display().to_string());
         let text = format!("a write to {file} has failed, so its output may be incomplete: {why}");
         tracing::error!(pid, "{text}");
-        self.node.scheduler.note("output", pid as u64, text);
+        self.node.scheduler.note_for(self.plan.root.uid, "output", pid as u64, text);
     }
 
     /// Closes in the stubs what the guest has closed. Otherwise a process at home that waits for end-of-file on a pipe would wait until the

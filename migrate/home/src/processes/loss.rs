@@ -54,7 +54,7 @@ impl DeputyTask {
             Some(Ok(Some(user))) => format!("{} (UID {uid})", clean(&user.name)),
             _ => uid.to_string(),
         };
-        self.node.scheduler.note("lost", pid as u64, format!("{command} of user {user}: {why}"));
+        self.node.scheduler.note_for(uid, "lost", pid as u64, format!("{command} of user {user}: {why}"));
     }
 
     /// The stub of a process that was started away has no descriptors, so that of its nearest ancestor with a standard error is used.

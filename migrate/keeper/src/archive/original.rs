@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{Archive, Owner};
 use crate::store;
 
-/// logind empties these when their user logs out.
-const EMPTIED_AT_LOGOUT: [&str; 2] = ["/dev/shm", "/run/user"];
+/// logind empties these when the last session of their user ends. `mosixd` keeps one open, but not through a shutdown.
+const EMPTIED_BY_LOGIND: [&str; 2] = ["/dev/shm", "/run/user"];
 
 /// Tells a file or directory from a later one at its path, also after a reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,15 +50,11 @@ pub(crate) struct Saved<'a> {
 }
 
 impl Saved<'_> {
-    /// Puts back what a boot or a logout has deleted. If the user `insists`, it puts back all files that are missing.
+    /// Puts back what a boot has deleted. If the user `insists`, it puts back all files that are missing.
     pub(crate) fn provide(&self, has_rebooted: bool, insists: bool) -> Result<()> {
         let seen = self.seen();
         self.archive.expect_same_owner(self.owner, seen.identity)?;
-        let is_lost = if seen.boot == store::boot() {
-            self.is_emptied_at_logout() && self.is_missing()
-        } else {
-            seen.identity.is_none() || seen.identity != Identity::of(&self.archive.path)
-        };
+        let is_lost = seen.boot != store::boot() && (seen.identity.is_none() || seen.identity != Identity::of(&self.archive.path));
         if insists {
             self.archive.unpack(self.owner, &self.file, false)?;
         } else if is_lost && !seen.is_deleted {
@@ -76,11 +72,11 @@ impl Saved<'_> {
 
     /// Before a shutdown: sees to it that the files that were deleted since the archive was packed do not return after the boot.
     pub(crate) fn forget_deleted(&self, room: u64) -> Result<()> {
-        if self.seen().boot != store::boot() {
+        if self.seen().boot != store::boot() || EMPTIED_BY_LOGIND.iter().any(|dir| self.archive.path.starts_with(dir)) {
             return Ok(());
         }
         if self.is_missing() {
-            return if self.is_emptied_at_logout() { Ok(()) } else { self.mark(true) };
+            return self.mark(true);
         }
         let bundle = self.archive.open(self.owner, &self.latest())?;
         if self.archive.user(self.owner).run(|| Ok(self.archive.tree().lacks_any_of(bundle.manifest())))? {
@@ -94,10 +90,6 @@ impl Saved<'_> {
 
     pub(crate) fn is_missing(&self) -> bool {
         fs::symlink_metadata(&self.archive.path).is_err()
-    }
-
-    fn is_emptied_at_logout(&self) -> bool {
-        EMPTIED_AT_LOGOUT.iter().any(|dir| self.archive.path.starts_with(dir))
     }
 
     /// The archive itself cannot be replaced, because the images have its checksum.
