@@ -10,9 +10,10 @@ use crate::scenario::Scenario;
 use crate::steps::{self, Route};
 
 const SCRIPT: &str = include_str!("handover.sh");
+const SETTINGS: &[&str] = &["jobs.output_mib=1", "automatic.min_uid=1000"];
 
 fn run(name: &str) {
-    let Some(bed) = Bed::boot_with(name, 3, false, &["jobs.output_mib=1", "automatic.min_uid=1000"]) else { return };
+    let Some(bed) = Bed::boot_with(name, 3, false, SETTINGS) else { return };
     Scenario::start(&bed, name, SCRIPT, &[name]).finish();
     bed.assert_nothing_left();
 }
@@ -82,7 +83,9 @@ fn lab_a_drain_succeeds_only_if_a_reboot_loses_no_job() {
 
 #[test]
 fn lab_a_drain_saves_the_temporary_results_of_an_ended_job() {
-    run("results");
+    let Some(bed) = Bed::boot_with("results", 3, false, SETTINGS) else { return };
+    Scenario::start(&bed, "results", SCRIPT, &["results", &bed.config(0).unwrap().display().to_string()]).finish();
+    bed.assert_nothing_left();
 }
 
 #[test]

@@ -272,7 +272,7 @@ drain() {
     await counted free.out
 }
 
-# The only copy of an ended job's results is in /tmp, and is deleted as by a boot.
+# The only copy of an ended job's results is in /tmp, and is deleted as by a boot. The argument is the configuration file of node1.
 results() {
     local dir=$("${user[@]}" mktemp -d -p /tmp)
     piped job env -C "$dir" perl -e 'END { open F, ">result"; print F 42 }' -e "$counter"
@@ -287,7 +287,7 @@ results() {
     mosixctl node drain --all >drained
     grep 'node1-1.* is kept with the directories' drained
     rm -r "$dir"
-    sed -i 's/"boot":"/&earlier /' $(find /run/mosix /var/lib/mosix -path '*/results/index.json')
+    sed -i 's/"boot":"/&earlier /' "${1%.toml}.disk/jobs/node1/node1-1/results/index.json"
     mosixctl node open
     await grep -x 42 "$dir/result"
     rm -r "$dir"
