@@ -2,7 +2,7 @@
 # Makes this machine a node of the cluster. Runs as root, on the first machine first; a second run changes nothing.
 #
 #     provision.sh packages                     install what a node needs
-#     provision.sh kernel                       install the kernel of Debian's backports; it runs after a reboot
+#     provision.sh kernel                       install the kernel of Debian's backports, if this one is older than 6.8; it runs after a reboot
 #     provision.sh node USER NAME=ADDRESS...    all machines, the first one first
 #
 # The packages of mosix lie beside this script.
@@ -20,26 +20,44 @@ install_missing() {
 }
 
 packages() {
-    . /etc/os-release
-    install_missing autofs nfs-common nfs-kernel-server openssh-server systemd-timesyncd
-    apt-get install --yes --no-install-recommends ./mosix_*.deb
-    # Debian 13 has no PVM.
-    if [ "$VERSION_ID" = 12 ]; then
-        install_missing pvm
-        apt-get install --yes --no-install-recommends ./mosix-bench_*.deb
-    fi
+    install_missing autofs chrony nfs-common nfs-kernel-server openssh-server pvm
+    apt-get install --yes --no-install-recommends ./mosix_*.deb ./mosix-bench_*.deb
 }
 
 kernel() {
+    ! dpkg --compare-versions "$(uname -r)" ge 6.8 || return 0
     . /etc/os-release
-    if dpkg-query --show --showformat '${Version}\n' 'linux-image-*' | grep -q bpo; then
-        echo GRUB_DEFAULT=0 >/etc/default/grub.d/zz-newest.cfg
-        update-grub
-        return
-    fi
-    echo "deb http://deb.debian.org/debian $VERSION_CODENAME-backports main" >/etc/apt/sources.list.d/backports.list
+    apt-get update --quiet
+    mirror=$(apt-get indextargets --format '$(LABEL) $(REPO_URI)' | sed -n 's/^Debian //p' | head -n 1)
+    echo "deb $mirror $VERSION_CODENAME-backports main" >/etc/apt/sources.list.d/backports.list
     apt-get update --quiet
     apt-get install --yes --target-release "$VERSION_CODENAME-backports" linux-image-amd64
+}
+
+# All clocks follow that of the first machine, so they agree even without the internet. After a pause a clock is set at once.
+time_service() {
+    echo 'makestep 1 -1'
+    if [ "$1" != "${2%%=*}" ]; then
+        echo "server ${2#*=} iburst maxpoll 6 prefer trust"
+        return
+    fi
+    echo 'local stratum 10'
+    shift
+    for machine in "$@"; do
+        echo "allow ${machine#*=}"
+    done
+}
+
+keep_time() {
+    time_service "$@" >/etc/chrony/conf.d/mosix.conf
+    # The last of these directives counts, and Debian's comes later.
+    sed -i 's/^makestep/#&/' /etc/chrony/chrony.conf
+    systemctl restart chrony
+}
+
+# Programs keep to the instructions that all nodes have, and so can move in every direction.
+use_baseline() {
+    echo 'eval "$(mosixctl env --baseline 2>/dev/null)"' >/etc/profile.d/mosix.sh
 }
 
 hosts() {
@@ -107,6 +125,8 @@ node() {
         [ "${machine%%=*}" != "$name" ] || address=${machine#*=}
     done
     [ -e /etc/mosix/mosixd.toml ] || printf 'name = "%s"\ncluster_dir = "/etc/mosix/cluster"\n' "$name" >/etc/mosix/mosixd.toml
+    keep_time "$name" "$@"
+    use_baseline
     if [ "$name" = "$first" ]; then
         export_home "$@"
         make_login_between_nodes "$user"
@@ -116,9 +136,12 @@ node() {
         mount_home "$first"
         if [ ! -e /etc/mosix/cluster/members.toml ]; then
             wait_for_token "$user" "$first"
+            chronyc burst 4/4 >/dev/null && chronyc waitsync 30 0 0 1 >/dev/null || echo "the clock does not follow that of $first yet" >&2
             mosixctl join "$first" --address "$address" --token "$token"
         fi
     fi
+    # A shutdown saves the jobs, and waits for that.
+    systemctl enable --quiet --now mosix-drain
 }
 
 "$@"

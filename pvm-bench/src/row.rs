@@ -21,6 +21,9 @@ pub struct Row {
     pub pvm_s: Option<f64>,
     /// Live balancing.
     pub live_s: Option<f64>,
+    /// By how much two runs without a move have differed, as a share of their mean. Only on real machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub noise: Option<f64>,
     /// Moves during the live run.
     pub migrations: Option<u32>,
     /// How long a moved process stood still, median, ms.
@@ -43,7 +46,7 @@ pub struct HostRow {
 }
 
 /// Under what conditions the rows were measured.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
     /// Nodes in the lab, or real machines.
     pub nodes: usize,
@@ -109,21 +112,29 @@ pub fn hosts_table(hosts: &[HostRow]) -> Table {
     table
 }
 
-/// Columns, and whether they mean anything on real machines.
-const COLUMNS: [(&str, bool); 13] = [
-    ("processes", true),
-    ("start", false),
-    ("bound", true),
-    ("greedy", true),
-    ("PVM", true),
-    ("vs paper", false),
-    ("live", true),
-    ("vs greedy", true),
-    ("moves", true),
-    ("each ms", true),
-    ("PVM slower by", true),
-    ("paper says", false),
-    ("entitled", false),
+/// Where a column means something.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shown {
+    Everywhere,
+    InLab,
+    OnHosts,
+}
+
+const COLUMNS: [(&str, Shown); 14] = [
+    ("processes", Shown::Everywhere),
+    ("start", Shown::InLab),
+    ("bound", Shown::Everywhere),
+    ("greedy", Shown::Everywhere),
+    ("PVM", Shown::Everywhere),
+    ("vs paper", Shown::InLab),
+    ("live", Shown::Everywhere),
+    ("vs greedy", Shown::Everywhere),
+    ("moves", Shown::Everywhere),
+    ("each ms", Shown::Everywhere),
+    ("PVM slower by", Shown::Everywhere),
+    ("noise", Shown::OnHosts),
+    ("paper says", Shown::InLab),
+    ("entitled", Shown::InLab),
 ];
 
 /// For people: one line for each number of processes and start, over all runs.
@@ -131,10 +142,8 @@ pub fn report_table(reports: &[Report]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
     let Some(first) = reports.first() else { return table };
-    let is_lab = first.conditions.hosts.is_empty();
-    let shown = |cells: [String; 13]| {
-        cells.into_iter().zip(COLUMNS).filter(move |(_, (_, everywhere))| is_lab || *everywhere).map(|(cell, _)| cell)
-    };
+    let hidden = if first.conditions.hosts.is_empty() { Shown::OnHosts } else { Shown::InLab };
+    let shown = |cells: [String; 14]| cells.into_iter().zip(COLUMNS).filter(move |(_, (_, shown))| *shown != hidden).map(|(cell, _)| cell);
     table.set_header(shown(COLUMNS.map(|(name, _)| name.to_owned())));
     for (index, row) in first.rows.iter().enumerate() {
         let all: Vec<&Row> = reports.iter().filter_map(|report| report.rows.get(index)).collect();
@@ -146,7 +155,7 @@ pub fn report_table(reports: &[Report]) -> Table {
     table
 }
 
-fn line(row: &Row, all: &[&Row], as_the_paper: bool) -> [String; 13] {
+fn line(row: &Row, all: &[&Row], as_the_paper: bool) -> [String; 14] {
     let paper = paper::table1_row(row.processes).filter(|_| as_the_paper);
     let pvm = Spread::of(all.iter().filter_map(|row| row.pvm_s));
     let live = Spread::of(all.iter().filter_map(|row| row.live_s));
@@ -165,6 +174,7 @@ fn line(row: &Row, all: &[&Row], as_the_paper: bool) -> [String; 13] {
         moves.map_or_else(dash, |spread| spread.text(0)),
         freeze.map_or_else(dash, |spread| spread.text(0)),
         percent(median(&pvm), median(&live)),
+        all.iter().filter_map(|row| row.noise).reduce(f64::max).map_or_else(dash, |noise| format!("{:.1} %", noise * 100.0)),
         percent(paper.map(|p| p.pvm_s), paper.map(|p| p.pvm_on_mosix_s)),
         format!("{:.3}", all.iter().map(|row| row.entitlement).fold(f64::MAX, f64::min)),
     ]

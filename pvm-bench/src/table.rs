@@ -96,6 +96,35 @@ impl Table {
         Ok(())
     }
 
+    /// Fills both sides, row by row: static, live, and static again. The host's speed drifts, and so affects both alike. The two runs
+    /// without a move give the noise. `run` runs so many processes, with or without balancing.
+    ///
+    /// # Errors
+    /// The first one of a run.
+    pub(crate) fn alternately(&mut self, run: &mut dyn FnMut(u32, bool) -> Result<LiveRun>) -> Result<()> {
+        let Self { report: Report { conditions, rows }, scale, computers, progress, .. } = self;
+        let all_runs_s = |row: &Row| alternating_s(row.processes, computers);
+        say(
+            progress,
+            &format!("each row runs as PVM places it, with balancing, and as PVM places it again: {}", about(rows, *scale, all_runs_s)),
+        );
+        for row in rows {
+            let (tasks, unmoved_s) = (row.processes, static_s(row.processes, computers));
+            let mut once = |name: &str, paper_s, is_live| {
+                let expected_s = scale.to_real_s(paper_s) + OVERHEAD_S;
+                progress::during(progress, format!("{name}, {tasks} processes"), expected_s, || run(tasks, is_live))
+            };
+            let (before, live, after) = (once("PVM", unmoved_s, false)?, once("live", row.greedy_s, true)?, once("PVM", unmoved_s, false)?);
+            let mean_s = f64::midpoint(before.elapsed_s, after.elapsed_s);
+            (row.pvm_s, row.noise) = (Some(scale.to_paper_s(mean_s)), Some((before.elapsed_s - after.elapsed_s).abs() / mean_s));
+            (row.live_s, row.migrations) = (Some(scale.to_paper_s(live.elapsed_s)), Some(live.migrations));
+            row.freeze_p50_ms = upper_median(&live.freezes_ms);
+            finish(row, live.entitlement, false, conditions, progress);
+            say(progress, &times(row));
+        }
+        Ok(())
+    }
+
     /// What it has become.
     pub(crate) fn finish(self) -> Report {
         self.progress.finish_and_clear();
@@ -112,11 +141,17 @@ fn empty_row(processes: u32, computers: &[Computer], start: &str) -> Row {
         start: start.into(),
         pvm_s: None,
         live_s: None,
+        noise: None,
         migrations: None,
         freeze_p50_ms: None,
         // The lowest seen so far; every finished side lowers it to a real one.
         entitlement: f64::MAX,
     }
+}
+
+/// The least time for the three runs of a row in [`Table::alternately`].
+pub(crate) fn alternating_s(processes: u32, computers: &[Computer]) -> f64 {
+    2.0 * static_s(processes, computers) + empty_row(processes, computers, "").greedy_s
 }
 
 /// How long processes take that are spread evenly and stay: the most burdened machine decides.
@@ -126,15 +161,20 @@ fn static_s(processes: u32, computers: &[Computer]) -> f64 {
     computers.iter().map(time_s).fold(0.0, f64::max)
 }
 
-/// A row that is complete, and what is left to do.
-fn news(row: &Row, left: &[Row], scale: TimeScale) -> String {
+/// A row that is complete.
+fn times(row: &Row) -> String {
     let seconds = |name: &str, time: Option<f64>| time.map(|time| format!("{name} {time:.0} s")).into_iter();
     let times: Vec<String> = seconds("PVM", row.pvm_s).chain(seconds("moved", row.live_s)).collect();
+    format!("{} processes, start {}: {}", row.processes, row.start, times.join(", "))
+}
+
+/// The same, and what is left to do.
+fn news(row: &Row, left: &[Row], scale: TimeScale) -> String {
     let left = match left.len() {
         0 => "all rows done".to_owned(),
         rows => format!("{rows} left, {}", about(left, scale, |row| row.greedy_s)),
     };
-    format!("{} processes, start {}: {}; {left}", row.processes, row.start, times.join(", "))
+    format!("{}; {left}", times(row))
 }
 
 /// How long these rows will take.
@@ -156,6 +196,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_sides_alternate_and_the_runs_without_a_move_give_the_noise() {
+        let options = Options { rows: vec![2, 3], scale: TimeScale::new(300.0).unwrap(), with_static: true };
+        let computers = [1.0, 0.5].map(|speed| Computer { cpus: 1, speed });
+        let mut table = Table::new(&options, Conditions::default(), &computers, "placed").unwrap();
+        let (mut order, mut times) = (Vec::new(), [570.0, 460.0, 630.0].into_iter().cycle());
+        let mut run = |processes, is_live| {
+            order.push((processes, is_live));
+            Ok(LiveRun { elapsed_s: times.next().unwrap(), migrations: 1, freezes_ms: Vec::new(), entitlement: 1.0 })
+        };
+        table.alternately(&mut run).unwrap();
+        assert_eq!(order, [(2, false), (2, true), (2, false), (3, false), (3, true), (3, false)]);
+        let row = &table.finish().rows[0];
+        assert_eq!((row.pvm_s, row.live_s, row.noise), (Some(600.0), Some(460.0), Some(0.1)));
+    }
+
+    #[test]
     fn a_finished_row_tells_what_is_left() {
         let row = |processes, greedy_s, pvm_s, live_s| Row {
             processes,
@@ -164,6 +220,7 @@ mod tests {
             start: "placed".into(),
             pvm_s,
             live_s,
+            noise: None,
             migrations: None,
             freeze_p50_ms: None,
             entitlement: 1.0,

@@ -16,6 +16,8 @@ use crate::system::System;
 
 /// Id of the lab with the machines.
 const ID: &str = "machines";
+/// The key that logs in, in the lab's directory.
+const KEY: &str = "key";
 /// For all members to hear of each other.
 const MEETING: Duration = Duration::from_secs(180);
 
@@ -29,12 +31,8 @@ pub(crate) struct Cluster {
     lab: Lab,
 }
 
-/// The lab with machines that were kept.
-///
-/// # Errors
-/// If there is none.
-pub(crate) fn kept() -> Result<Lab> {
-    Lab::attach(&default_run_dir().join(ID)).context("no machines run: `cargo xtask vm cluster --keep` makes some")
+fn machines_in(lab: &Lab, spec: &Spec) -> Vec<Machine> {
+    spec.machines.iter().zip(lab.nodes()).map(|(machine, node)| Machine::new(machine.clone(), node, &lab.dir().join(KEY))).collect()
 }
 
 impl Cluster {
@@ -50,9 +48,10 @@ impl Cluster {
             LabSpec { id: ID.into(), nodes: spec.machines.len(), speed, name_prefix: "machine".into(), keep, ..LabSpec::default() };
         // The nodes only run qemu, which needs the machine's files.
         let lab = Lab::up_with(&lab_spec, mosix_lab::Folders::Shared)?;
-        let machines: Vec<Machine> =
-            spec.machines.iter().zip(lab.nodes()).map(|(machine, node)| Machine::new(machine.clone(), node, system)).collect();
-        let running = machines.iter().map(|machine| machine.start(system, None)).collect::<Result<_>>()?;
+        let mut generate = Command::new("ssh-keygen");
+        quietly(generate.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(lab.dir().join(KEY)), &lab.dir().join("key.log"))?;
+        let machines = machines_in(&lab, spec);
+        let running = machines.iter().map(|machine| machine.start(system)).collect::<Result<_>>()?;
         Ok(Self { machines, _running: running, lab })
     }
 
@@ -60,10 +59,9 @@ impl Cluster {
     ///
     /// # Errors
     /// If there are none.
-    pub(crate) fn attach(spec: &Spec, system: &System) -> Result<Self> {
-        let lab = kept()?;
-        let machines = spec.machines.iter().zip(lab.nodes()).map(|(machine, node)| Machine::new(machine.clone(), node, system)).collect();
-        Ok(Self { machines, _running: Vec::new(), lab })
+    pub(crate) fn attach(spec: &Spec) -> Result<Self> {
+        let lab = Lab::attach(&default_run_dir().join(ID)).context("no machines run: `cargo xtask vm cluster --keep` makes some")?;
+        Ok(Self { machines: machines_in(&lab, spec), _running: Vec::new(), lab })
     }
 
     /// Where users log in.

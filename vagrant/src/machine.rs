@@ -34,10 +34,10 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// The machine in `node`, whether it runs or not.
-    pub(crate) fn new(spec: MachineSpec, node: &Node, system: &System) -> Self {
+    /// The machine in `node`, whether it runs or not. `key` logs in.
+    pub(crate) fn new(spec: MachineSpec, node: &Node, key: &Path) -> Self {
         let [a, b, _, d] = node.ip.octets();
-        Self { spec, address: Ipv4Addr::new(a, b, 1, d), node: node.clone(), key: system.key() }
+        Self { spec, address: Ipv4Addr::new(a, b, 1, d), node: node.clone(), key: key.to_owned() }
     }
 
     /// Name of its member.
@@ -45,20 +45,17 @@ impl Machine {
         &self.spec.name
     }
 
-    /// Switches it on. It writes to `disk`; without one to a file that ends with qemu.
+    /// Switches it on. It writes to a file that ends with qemu.
     ///
     /// # Errors
     /// If qemu does not start.
-    pub(crate) fn start(&self, system: &System, disk: Option<&Path>) -> Result<Child> {
+    pub(crate) fn start(&self, system: &System) -> Result<Child> {
         self.connect()?;
-        let (kernel, initrd) = system.boot(self.spec.kernel)?;
+        let public = std::fs::read_to_string(self.key.with_extension("pub")).context("cannot read the cluster's key")?;
+        let key = public.split(' ').nth(1).context("the cluster's key is damaged")?;
         let console = self.node.dir.join("console.log");
         let log = std::fs::File::create(self.node.dir.join("qemu.log")).context("cannot write qemu's log")?;
         let network = format!("{}::{}:255.255.0.0:{}:eth0:none", self.address, self.node.ip, self.spec.name);
-        let drive = match disk {
-            Some(disk) => format!("file={},format=raw,if=virtio", disk.display()),
-            None => format!("file={},format=raw,if=virtio,snapshot=on", system.disk().display()),
-        };
         let arguments = [
             ("-name", self.spec.name.clone()),
             ("-accel", format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}")),
@@ -68,16 +65,16 @@ impl Machine {
             ("-display", "none".into()),
             ("-serial", format!("file:{}", console.display())),
             ("-monitor", format!("unix:{},server,nowait", self.monitor().display())),
-            ("-kernel", kernel.display().to_string()),
-            ("-initrd", initrd.display().to_string()),
+            ("-kernel", system.kernel().display().to_string()),
+            ("-initrd", system.initrd().display().to_string()),
             (
                 "-append",
                 format!(
-                    "root=/dev/vda1 ro console=ttyS0 quiet net.ifnames=0 mitigations=off systemd.hostname={} ip={network}",
+                    "root=/dev/vda1 ro console=ttyS0 quiet net.ifnames=0 mitigations=off systemd.hostname={} ip={network} systemd.setenv=MOSIX_KEY={key}",
                     self.spec.name
                 ),
             ),
-            ("-drive", drive),
+            ("-drive", format!("file={},format=raw,if=virtio,snapshot=on", system.disk().display())),
             ("-netdev", "tap,id=net,ifname=tap0,script=no,downscript=no,vhost=off".into()),
             ("-device", format!("virtio-net-pci,netdev=net,mac=52:54:00:4d:58:{:02x}", self.node.index + 1)),
             ("-device", "virtio-rng-pci".into()),

@@ -17,15 +17,16 @@ mod run;
 mod spec;
 mod system;
 
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use mosix_lab::Exec;
 
+use boxes::Provider;
 use cluster::Cluster;
 use events::{EVENTS, Event};
 use jobs::Jobs;
@@ -47,7 +48,7 @@ struct Cli {
     #[arg(long, global = true, hide = true, default_value = "target/dist")]
     packages: PathBuf,
     /// Debian's mirror
-    #[arg(long, global = true, hide = true, default_value = "http://deb.debian.org/debian")]
+    #[arg(long, global = true, hide = true, default_value = "")]
     mirror: String,
     #[command(subcommand)]
     command: Command,
@@ -59,7 +60,7 @@ enum Command {
     Cluster(ClusterArgs),
     /// Compare static PVM with live balancing on the machines; writes a table and a figure to .lab/results/machines
     Compare {
-        /// Options of `pvm-bench hosts`: --rows, --runs, --time-scale
+        /// Options of `pvm-bench hosts`: --quick, --rows, --runs, --time-scale
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<String>,
     },
@@ -71,17 +72,15 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Make the boxes for Vagrant with libvirt and VirtualBox
-    Box,
-    /// Make the boxes, and start the cluster with Vagrant
-    Up {
-        /// Only the first two machines
+    /// Make the boxes for Vagrant
+    Box {
+        /// Only that for this provider
         #[arg(long)]
-        small: bool,
-        /// Options of `vagrant up`, such as --provider virtualbox
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        options: Vec<String>,
+        provider: Option<Provider>,
     },
+    /// Make the disk for this release of Debian. It is the only step that needs root
+    #[command(hide = true)]
+    Disk { debian: u32 },
 }
 
 #[derive(Debug, Args)]
@@ -114,30 +113,28 @@ fn main() -> ExitCode {
 }
 
 fn execute(cli: &Cli) -> Result<ExitCode> {
-    let spec = Spec::read(&cli.machines)?;
-    if matches!(cli.command, Command::Ssh { .. }) {
-        // Before a disk is made for them.
-        cluster::kept()?;
-    }
     // qemu runs elsewhere.
     let dir = std::path::absolute(&cli.dir)?;
-    let system = System::provide(&dir, spec.debian, &cli.mirror)?;
+    let (spec, system) = (|| Spec::read(&cli.machines), |debian| System::provide(&dir, debian, &cli.mirror));
     match &cli.command {
-        Command::Cluster(args) => make_cluster(cli, &spec, &system, args, &dir),
-        Command::Ssh { machine, command } => log_in(&spec, &system, machine, command),
-        Command::Compare { options } => compare(cli, &spec, &system, options, &dir),
-        Command::Box => {
-            boxes::provide(spec.debian, &system, &dir)?.iter().for_each(|path| println!("machines: {}", path.display()));
+        Command::Cluster(args) => spec().and_then(|spec| make_cluster(cli, &spec, &system(spec.debian)?, args, &dir)),
+        Command::Ssh { machine, command } => run_on(Cluster::attach(&spec()?)?.machine(machine)?, command),
+        Command::Compare { options } => spec().and_then(|spec| compare(cli, &spec, &system(spec.debian)?, options, &dir)),
+        Command::Box { provider } => {
+            let system = system(spec()?.debian)?;
+            for provider in provider.as_ref().map_or(Provider::value_variants(), std::slice::from_ref) {
+                println!("machines: {}", boxes::provide(&system, *provider)?.display());
+            }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Up { small, options } => boxes::provide(spec.debian, &system, &dir).and_then(|_| vagrant_up(*small, options)),
+        Command::Disk { debian } => system((*debian).try_into().map_err(anyhow::Error::msg)?).map(|_| ExitCode::SUCCESS),
     }
 }
 
 fn make_cluster(cli: &Cli, spec: &Spec, system: &System, args: &ClusterArgs, dir: &Path) -> Result<ExitCode> {
     let started = Instant::now();
     let packages = Cluster::packages(&cli.packages)?;
-    let (cluster, is_kept) = match Cluster::attach(spec, system) {
+    let (cluster, is_kept) = match Cluster::attach(spec) {
         Ok(cluster) => (cluster, true),
         Err(_) => (Cluster::start(spec, system, args.keep)?, args.keep),
     };
@@ -175,7 +172,7 @@ fn make_cluster(cli: &Cli, spec: &Spec, system: &System, args: &ClusterArgs, dir
 fn compare(cli: &Cli, spec: &Spec, system: &System, options: &[String], dir: &Path) -> Result<ExitCode> {
     let packages = Cluster::packages(&cli.packages)?;
     println!("machines: waiting for {} machines; new ones take minutes each", spec.machines.len());
-    let cluster = Cluster::attach(spec, system).or_else(|_| Cluster::start(spec, system, false))?;
+    let cluster = Cluster::attach(spec).or_else(|_| Cluster::start(spec, system, false))?;
     cluster.provision(&packages, &dir.join("provision.log"))?;
     print!("{}", cluster.home().run("mosixctl status")?);
     let code = run_on(cluster.home(), &[&["pvm-bench hosts --out comparison".to_owned()], options].concat())?;
@@ -185,14 +182,10 @@ fn compare(cli: &Cli, spec: &Spec, system: &System, options: &[String], dir: &Pa
             let text = cluster.home().run(&format!("cat comparison/{name}"))?;
             let written = std::fs::create_dir_all(&out).and_then(|()| std::fs::write(out.join(name), text));
             written.with_context(|| format!("cannot write {name} in {}", out.display()))?;
+            println!("On this host: {}", out.join(name).display());
         }
-        println!("machines: copied them to {}", out.display());
     }
     Ok(code)
-}
-
-fn log_in(spec: &Spec, system: &System, machine: &str, command: &[String]) -> Result<ExitCode> {
-    run_on(Cluster::attach(spec, system)?.machine(machine)?, command)
 }
 
 /// Runs a command, or else a shell, with this program's streams.
@@ -204,11 +197,4 @@ fn run_on(machine: &Machine, command: &[String]) -> Result<ExitCode> {
     argv.extend(command.iter().map(Into::into));
     let status = machine.node().spawn(Exec::new(argv).throttled(false).inherit_streams()?)?.wait()?;
     Ok(ExitCode::from(status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
-}
-
-/// Becomes `vagrant up`, in the directory of the Vagrantfile.
-fn vagrant_up(is_small: bool, options: &[String]) -> Result<ExitCode> {
-    let mut vagrant = std::process::Command::new("vagrant");
-    vagrant.current_dir(env!("CARGO_MANIFEST_DIR")).arg("up").args(options).envs(is_small.then_some(("MOSIX_MACHINES", "2")));
-    Err(vagrant.exec()).context("cannot start vagrant")
 }

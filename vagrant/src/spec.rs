@@ -42,20 +42,9 @@ pub(crate) struct MachineSpec {
     pub(crate) cpu: Option<String>,
     /// Percent of a real CPU; without it all that it gets.
     pub(crate) speed: Option<u32>,
-    /// Where its kernel is from.
-    #[serde(default)]
-    pub(crate) kernel: Kernel,
-}
-
-/// Which of Debian's kernels.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Kernel {
-    /// The release's own.
-    #[default]
-    Stock,
-    /// The newest in its backports.
-    Backports,
+    /// It has no effect: all machines have the kernel of the backports.
+    #[serde(default, rename = "kernel")]
+    _kernel: Option<String>,
 }
 
 fn one() -> u32 {
@@ -75,6 +64,11 @@ impl TryFrom<u32> for Debian {
 }
 
 impl Debian {
+    /// Its number.
+    pub(crate) fn number(self) -> u32 {
+        if self.0 == 13 { 13 } else { 12 }
+    }
+
     /// The name of its suite.
     pub(crate) fn suite(self) -> &'static str {
         if self.0 == 13 { "trixie" } else { "bookworm" }
@@ -104,11 +98,6 @@ impl Spec {
 }
 
 impl MachineSpec {
-    /// One of which nothing but the name is said.
-    pub(crate) fn plain(name: &str) -> Self {
-        Self { name: name.to_owned(), cpus: one(), memory: default_memory(), cpu: None, speed: None, kernel: Kernel::default() }
-    }
-
     fn check(&self) -> Result<()> {
         let is_name = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
         ensure!(self.name != "home", "the first machine is called `home` anyway: give it another name of its own");
@@ -128,7 +117,7 @@ mod tests {
     fn the_file_of_the_repository_is_good() {
         let spec = Spec::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster.yaml")).unwrap();
         assert_eq!(spec.machines.len(), 4);
-        assert!(spec.machines.iter().any(|machine| machine.kernel == Kernel::Backports));
+        assert!(spec.machines[0].speed.is_none() && spec.machines[1].speed.is_some(), "--small is a fast and a slow machine");
         assert!(spec.machines.iter().any(|machine| machine.cpu.is_some()));
     }
 

@@ -59,6 +59,30 @@ impl Workspace {
         }
     }
 
+    /// Whether this process is root's.
+    pub(crate) fn is_root(&self) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0)
+    }
+
+    /// Fails unless [`Self::root_command`] works. sudo may ask for a password on the terminal.
+    pub(crate) fn expect_root_rights(&self, purpose: &str) -> Result<()> {
+        let has_sudo =
+            || self.command("sudo").args(["--prompt", &format!("xtask: {purpose} needs root; password for %p: "), "true"]).status();
+        anyhow::ensure!(self.is_root() || has_sudo().is_ok_and(|status| status.success()), "{purpose} needs root, and sudo has failed");
+        Ok(())
+    }
+
+    /// Like [`Self::command`], by sudo if this is not root.
+    pub(crate) fn root_command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        if self.is_root() {
+            return self.command(program);
+        }
+        let mut sudo = self.command("sudo");
+        sudo.arg(program);
+        sudo
+    }
+
     /// A command that runs at the top of the workspace and finds the tools.
     pub(crate) fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
@@ -94,6 +118,8 @@ impl Workspace {
             path.push(":");
             path.push(inherited);
         }
+        // Users lack them, and so does root after `sudo env PATH="$PATH"`.
+        path.push(":/usr/sbin:/sbin");
         path
     }
 }

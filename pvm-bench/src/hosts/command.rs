@@ -7,6 +7,7 @@ use clap::Args;
 use mosix_lab::StopFlag;
 
 use super::Hosts;
+use crate::paper::WORK_S;
 use crate::report::chart::{Axis, Chart, Series, Source};
 use crate::row::{Report, Row, hosts_table, report_table};
 use crate::scale::{TimeScale, time_scale};
@@ -14,8 +15,10 @@ use crate::stats::Spread;
 use crate::table1::Options;
 
 /// A task lasts as long as this many moves, within [`TASK_S`]: in the paper a move is short beside a task.
-const MOVES_PER_TASK: f64 = 20.0;
+const MOVES_PER_TASK: f64 = 10.0;
 const TASK_S: (f64, f64) = (30.0, 300.0);
+/// What the runs of `--quick` may take together, without the starts of PVM.
+const QUICK_S: f64 = 300.0;
 
 /// Static PVM against live balancing on all nodes of this machine's cluster; writes a table and a figure
 #[derive(Debug, Args)]
@@ -23,10 +26,13 @@ pub(crate) struct HostsArgs {
     /// Directory for table.txt, figure.svg and result.json
     #[arg(long, default_value = "comparison", value_name = "DIR")]
     out: PathBuf,
+    /// Only one row, with tasks so short that its runs take five minutes
+    #[arg(long, conflicts_with = "rows")]
+    quick: bool,
     /// Numbers of tasks [default: from the number of CPUs]
     #[arg(long, value_delimiter = ',')]
     rows: Vec<u32>,
-    /// Seconds that a task takes on the fastest CPU [default: as long as 20 moves, from 30 to 300]
+    /// Seconds that a task takes on the fastest CPU [default: as long as 10 moves, from 30 to 300]
     #[arg(long, value_parser = time_scale)]
     time_scale: Option<TimeScale>,
     /// Repetitions; the table then shows the median and the spread
@@ -36,16 +42,25 @@ pub(crate) struct HostsArgs {
 
 pub(crate) fn command(args: &HostsArgs) -> Result<()> {
     let stop = StopFlag::install()?;
+    // Nobody must take the results of an earlier comparison for those of one that has failed.
+    let _ = std::fs::rename(args.out.join("result.json"), args.out.join("earlier.json"));
     eprintln!("checking the hosts, and measuring their speeds");
     let mut hosts = Hosts::connect(&[], &stop)?;
     std::fs::create_dir_all(&args.out).with_context(|| format!("cannot create {}", args.out.display()))?;
+    let quick = args.quick.then(|| hosts.quick_row());
     let scale = match args.time_scale {
         Some(scale) => scale,
-        None => TimeScale::new((hosts.longest_move_s()? * MOVES_PER_TASK).clamp(TASK_S.0, TASK_S.1).round()).map_err(anyhow::Error::msg)?,
+        None => {
+            let task_s = (hosts.longest_move_s()? * MOVES_PER_TASK).clamp(TASK_S.0, TASK_S.1);
+            let longest_s = quick.map_or(task_s, |(_, paper_s)| (QUICK_S * WORK_S / paper_s).max(1.0));
+            TimeScale::new(task_s.min(longest_s).round()).map_err(anyhow::Error::msg)?
+        }
     };
-    let legend = format!("A task takes {} s on the fastest CPU; the table counts that as the paper's 300 s.", scale.t_s());
-    eprintln!("{legend}");
-    let options = Options { rows: if args.rows.is_empty() { hosts.rows() } else { args.rows.clone() }, scale, with_static: true };
+    let task = format!("A task takes {} s on the fastest CPU; the table counts that as the paper's 300 s.", scale.t_s());
+    eprintln!("{task}");
+    let legend = format!("{task}\nThe noise is the difference between the two runs without a move, before and after the live one.");
+    let rows = quick.map_or_else(|| if args.rows.is_empty() { hosts.rows() } else { args.rows.clone() }, |(row, _)| vec![row]);
+    let options = Options { rows, scale, with_static: true };
     let mut reports = Vec::new();
     for run in 1..=args.runs {
         eprintln!("run {run} of {}", args.runs);
@@ -58,7 +73,7 @@ pub(crate) fn command(args: &HostsArgs) -> Result<()> {
             std::fs::write(args.out.join(name), text).with_context(|| format!("cannot write {name} in {}", args.out.display()))?;
         }
     }
-    println!("table.txt, figure.svg and result.json are in {}", args.out.display());
+    println!("table.txt, figure.svg and result.json are in {}", std::path::absolute(&args.out)?.display());
     Ok(())
 }
 

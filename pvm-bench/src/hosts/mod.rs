@@ -1,8 +1,8 @@
 //! Table 1 on real machines that run the installed `mosixd`, instead of in a lab.
 //!
 //! 1. [`Hosts::connect`] opens a [`shell`] on each host, by ssh, and checks what it needs there ([`facts`]).
-//! 2. [`Hosts::table`] runs each row as PVM places it, with balancing switched off, and again with balancing switched on. PVM is started anew for each
-//!    run, so that both begin with the same placement.
+//! 2. [`Hosts::table`] runs each row as PVM places it, with balancing switched off, on, and off again. PVM is started anew for each run, so that all
+//!    begin with the same placement. The tasks keep to the instructions that all hosts have.
 //! 3. Dropping it sets balancing on each host as it was. The shells do that by themselves if this program is killed.
 //!
 //! Work is counted in steps, not in CPU time: a slower CPU takes longer. A process of the paper is what the fastest host does in the table's time scale.
@@ -21,13 +21,19 @@ use mosix_wire::control::{Stats, Status};
 use crate::cluster::moves_between;
 use crate::pvm::{self, Run, VirtualMachine};
 use crate::row::{HostRow, Report};
-use crate::table::Table;
+use crate::table::{Table, alternating_s};
 use crate::table1::{LiveRun, Options};
 use crate::{BenchError, Result};
 
 use facts::{Facts, mosixctl, quoted};
 use shell::Shell;
 use site::{Site, machine_id};
+
+/// A host that has this share of the fastest one's speed is as fast.
+const ABOUT_EQUAL: f64 = 0.7;
+const BASELINE_VARIABLES: [&str; 2] = ["MOSIX_BASELINE", "GLIBC_TUNABLES"];
+/// Prints their values, and sets them for the later commands of its shell.
+const BASELINE: &str = r#"eval "$(mosixctl env --baseline)" && printenv MOSIX_BASELINE GLIBC_TUNABLES"#;
 
 /// The hosts, ready to run tables.
 #[derive(Debug)]
@@ -95,7 +101,9 @@ impl Hosts {
         let mut hosts: Vec<HostRow> = all.iter().filter_map(|facts| row(facts, &seen)).collect();
         let mut controls = all.iter().zip(shells).map(|(facts, shell)| Control::take(facts, shell)).collect::<Result<Vec<_>>>()?;
         let steps_per_s = measure(&mut hosts, &mut controls, &worker)?;
-        Ok(Self { site: Site::new(hosts, steps_per_s)?, controls })
+        let baseline = here.run(BASELINE).map_err(|why| here.bad(&format!("`mosixctl env --baseline` fails: {why}")))?;
+        let baseline = BASELINE_VARIABLES.into_iter().zip(baseline.lines().map(str::to_owned)).collect();
+        Ok(Self { site: Site::new(hosts, steps_per_s, baseline)?, controls })
     }
 
     /// Numbers of processes that show what balancing does: one for each CPU, half as many more, and one too many for two on each.
@@ -103,19 +111,24 @@ impl Hosts {
         rows(self.site.cpus())
     }
 
-    /// Moves a small process from here to each other host, or else the other way, as from an older CPU. Returns the longest time.
+    /// The shortest row in which balancing has something to do, and the time that its runs take at least, in the paper's seconds.
+    fn quick_row(&self) -> (u32, f64) {
+        let computers = self.site.computers();
+        let are_equal = computers.iter().all(|computer| computer.speed > ABOUT_EQUAL && computer.cpus == computers[0].cpus);
+        let processes = self.site.cpus() + u32::from(are_equal);
+        (processes, alternating_s(processes, &computers))
+    }
+
+    /// Moves a small process from here to each other host. Returns the longest time.
     fn longest_move_s(&mut self) -> Result<f64> {
         let (mut here, mut longest_s, names) = (Shell::here()?, 0.0_f64, crate::machines::Machines::names(&self.site));
-        let send = |from: &mut Shell, to: &str| {
-            let script =
-                format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {to}; moved=$?; kill $!; [ $moved = 0 ]");
-            from.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text))
-        };
+        here.run(BASELINE).map_err(|why| here.bad(&why))?;
         for name in names.iter().skip(1) {
-            let back = |why| Shell::on(name).ok().and_then(|mut there| send(&mut there, names[0]).ok()).ok_or(why);
-            match send(&mut here, name).or_else(back) {
+            let script =
+                format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {name}; moved=$?; kill $!; [ $moved = 0 ]");
+            match here.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text)) {
                 Ok(moved) => {
-                    eprintln!("a move between {} and {name} takes {:.1} s", names[0], moved.total_ms / 1000.0);
+                    eprintln!("a move from {} to {name} takes {:.1} s", names[0], moved.total_ms / 1000.0);
                     longest_s = longest_s.max(moved.total_ms / 1000.0);
                 }
                 Err(why) => eprintln!("no move to {name}: {why}"),
@@ -133,19 +146,20 @@ impl Hosts {
         let mut table =
             Table::new(options, site.conditions(options, with_live), &site.computers(), if with_live { "placed" } else { "none" })?;
         let cpu_s = options.scale.cpu_s(1.0);
-        if options.with_static {
-            set_balance(controls, false)?;
-            table.static_side(&mut |processes| VirtualMachine::boot_on(site, stop)?.run_once(processes, cpu_s, false))?;
-        }
-        if with_live {
-            set_balance(controls, true)?;
-            table.live_side(&mut |placement| {
-                let before = stats(controls)?;
-                let processes = u32::try_from(placement.len()).unwrap_or(u32::MAX);
-                let Run { elapsed_s, entitlement, .. } = VirtualMachine::boot_on(site, stop)?.run_once(processes, cpu_s, true)?;
-                let (migrations, freezes_ms) = moves_between(&before, &stats(controls)?);
-                Ok(LiveRun { elapsed_s, migrations, freezes_ms, entitlement })
-            })?;
+        let mut run = |processes, is_live| {
+            set_balance(controls, is_live)?;
+            let before = stats(controls)?;
+            let Run { elapsed_s, entitlement, .. } = VirtualMachine::boot_on(site, stop)?.run_once(processes, cpu_s, is_live)?;
+            let (migrations, freezes_ms) = moves_between(&before, &stats(controls)?);
+            Ok(LiveRun { elapsed_s, migrations, freezes_ms, entitlement })
+        };
+        match (options.with_static, with_live) {
+            (true, true) => table.alternately(&mut run)?,
+            (false, true) => table.live_side(&mut |placement| run(u32::try_from(placement.len()).unwrap_or(u32::MAX), true))?,
+            (_, false) => {
+                set_balance(controls, false)?;
+                table.static_side(&mut |processes| VirtualMachine::boot_on(site, stop)?.run_once(processes, cpu_s, false))?;
+            }
         }
         Ok(table.finish())
     }

@@ -31,6 +31,8 @@ pub(super) struct Site {
     dir: TempDir,
     /// What a CPU of the fastest host does.
     steps_per_s: f64,
+    /// The variables that keep tasks to the instructions of all hosts. Their values need no quotes.
+    baseline: Vec<(&'static str, String)>,
 }
 
 impl Site {
@@ -38,11 +40,11 @@ impl Site {
     ///
     /// # Errors
     /// If one of the others has no address.
-    pub(super) fn new(hosts: Vec<HostRow>, steps_per_s: f64) -> Result<Self> {
+    pub(super) fn new(hosts: Vec<HostRow>, steps_per_s: f64, baseline: Vec<(&'static str, String)>) -> Result<Self> {
         let address = own_address(&hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>())?;
         // PVM makes sockets there, whose paths must be short.
         let dir = tempfile::tempdir_in("/tmp").map_err(failed("making a folder for PVM's files"))?;
-        Ok(Self { hosts, address, dir, steps_per_s })
+        Ok(Self { hosts, address, dir, steps_per_s, baseline })
     }
 
     /// All CPUs.
@@ -99,13 +101,13 @@ impl Machines for Site {
     }
 
     fn environment(&self) -> Vec<(&'static str, OsString)> {
-        let mut variables = vec![("PVM_RSH", shell::ssh().into()), ("PVM_VMID", machine_id().into()), ("PVM_TMP", self.dir().into())];
-        if geteuid().is_root() {
-            // Its daemons refuse to run for root without the variable, which ssh does not pass on.
-            let daemon = format!("env PVM_ALLOW_ROOT=1 {}/lib/pvmd", pvm::root().display());
-            variables.extend([("PVM_ALLOW_ROOT", "1".into()), ("PVM_DPATH", daemon.into())]);
-        }
-        variables
+        // PVM's daemons refuse to run for root without that variable. Tasks inherit from them, but ssh passes nothing on.
+        let for_root = geteuid().is_root().then(|| ("PVM_ALLOW_ROOT", "1".to_owned()));
+        let everywhere: Vec<_> = self.baseline.iter().cloned().chain(for_root).collect();
+        let settings: String = everywhere.iter().map(|(name, value)| format!("{name}={value} ")).collect();
+        let daemon = format!("env {settings}{}/lib/pvmd", pvm::root().display());
+        let here = [("PVM_RSH", shell::ssh()), ("PVM_VMID", machine_id()), ("PVM_DPATH", daemon)];
+        here.into_iter().chain(everywhere).map(|(name, value)| (name, value.into())).chain([("PVM_TMP", self.dir().into())]).collect()
     }
 
     fn start(&self, exec: Exec) -> Result<Box<dyn Program>> {

@@ -40,8 +40,9 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("usr/bin/mosixctl", "mosixctl "),
 ];
 
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "etc/needrestart/conf.d/mosix.conf",
+    "usr/lib/pam.d/mosix",
     "usr/lib/systemd/system/mosixd.service",
     "usr/sbin/mosixd",
     "usr/share/bash-completion/completions/mosixctl",
@@ -74,7 +75,6 @@ pub(super) fn run(workspace: &Workspace, out: &Path) -> Result<()> {
     let debs = [check_contents(workspace, &BENCH, out, &root)?, check_contents(workspace, &MOSIX, out, &root)?];
     check_completions(workspace, &root)?;
     check_unit(workspace, &root)?;
-    report_glibc(workspace, &root)?;
     if has(workspace, "lintian") {
         // The address is the builder's choice, see `package`.
         let mut lintian = workspace.command("lintian");
@@ -109,7 +109,8 @@ fn check_contents(workspace: &Workspace, contents: &Contents, out: &Path, root: 
 }
 
 fn check_program(workspace: &Workspace, program: &Path, word: &str) -> Result<()> {
-    let headers = output_of(workspace.command("readelf").args(["--program-headers", "--dynamic", "--wide"]).arg(program))?;
+    let headers =
+        output_of(workspace.command("readelf").args(["--program-headers", "--dynamic", "--version-info", "--wide"]).arg(program))?;
     check_headers(&headers).with_context(|| format!("{} is not fit for other machines", program.display()))?;
     let libraries = output_of(workspace.command("ldd").arg(program))?;
     ensure!(!libraries.contains("not found"), "{} lacks libraries:\n{libraries}", program.display());
@@ -125,19 +126,14 @@ fn check_headers(headers: &str) -> Result<()> {
     let is_static = !headers.contains("interpreter:") && !headers.contains("(NEEDED)");
     ensure!(is_static || headers.contains(&format!("interpreter: {INTERPRETER}]")), "its interpreter is not {INTERPRETER}");
     ensure!(!headers.contains("(RPATH)") && !headers.contains("(RUNPATH)"), "it has a library path of its own");
+    let glibc = needed_glibc(headers).unwrap_or(0);
+    ensure!(glibc <= crate::setup::sysroot::GLIBC, "it needs glibc 2.{glibc}, which is newer than Debian 12's");
     Ok(())
 }
 
 /// The minor number of the newest glibc version in the output of `readelf --version-info`.
 fn needed_glibc(versions: &str) -> Option<u32> {
     versions.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()).max()
-}
-
-/// Says which glibc the programs need. That depends on the build machine.
-fn report_glibc(workspace: &Workspace, root: &Path) -> Result<()> {
-    let versions = output_of(workspace.command("readelf").arg("--version-info").args(PROGRAMS.map(|(path, _)| root.join(path))))?;
-    println!("dist: the programs need glibc 2.{} or newer", needed_glibc(&versions).context("readelf lists no version of glibc")?);
-    Ok(())
 }
 
 fn check_completions(workspace: &Workspace, root: &Path) -> Result<()> {
@@ -208,6 +204,7 @@ mod tests {
         let good = format!("      [Requesting program interpreter: {INTERPRETER}]\n 0x1 (NEEDED) Shared library: [libc.so.6]\n");
         check_headers(&good).unwrap();
         assert!(check_headers(&good.replace("/lib64", "/nix")).is_err());
+        assert!(check_headers(&format!("{good} Name: GLIBC_2.39  Flags: WEAK")).is_err());
         assert!(check_headers(&(good + " 0x1d (RUNPATH) Library runpath: [/opt]\n")).is_err());
     }
 

@@ -78,6 +78,7 @@ pub(crate) fn run(workspace: &Workspace, dist: &Dist) -> Result<ExitCode> {
 fn build(workspace: &Workspace, profile: &str, version: &package::Version) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
     cargo.args(["build", "--profile", profile, "--bins"]).env("MOSIX_PACKAGE_VERSION", &version.number);
+    setup::sysroot::apply(workspace, &mut cargo)?;
     for generator in GENERATORS {
         cargo.args(["--example", generator]);
     }

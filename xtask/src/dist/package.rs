@@ -77,28 +77,23 @@ impl Version {
     }
 }
 
-/// Finds them out. Each commit and each Debian release has a higher version than the one before, so that apt upgrades.
+/// Finds them out. Each commit has a higher version than the one before, so that apt upgrades.
 pub(super) fn version(workspace: &Workspace) -> Result<Version> {
     let manifest = fs::read_to_string(workspace.root().join("Cargo.toml")).context("cannot read Cargo.toml")?;
     let program = version_in(&manifest).context("the workspace has no version")?;
     // Sources without git are those of a release.
     let commits = output_of(workspace.command("git").args(["rev-list", "--count", "HEAD"])).ok();
-    let system = fs::read_to_string("/etc/os-release").context("cannot read /etc/os-release")?;
-    let debian = value_in(&system, "VERSION_ID").context("this Debian tells no version")?;
     let date = output_of(workspace.command("git").args(["log", "-1", "--format=%cD"]))
         .or_else(|_| output_of(workspace.command("date").arg("-R")))?;
     let name = std::env::var("DEBFULLNAME").unwrap_or_else(|_| "The MOSIX on Linux authors".into());
     let address = std::env::var("DEBEMAIL").unwrap_or_else(|_| "mosix@localhost".into());
-    Ok(Version {
-        number: number(program, commits.as_deref(), debian),
-        date: date.trim().to_owned(),
-        maintainer: format!("{name} <{address}>"),
-    })
+    Ok(Version { number: number(program, commits.as_deref()), date: date.trim().to_owned(), maintainer: format!("{name} <{address}>") })
 }
 
-fn number(program: &str, commits: Option<&str>, debian: &str) -> String {
+/// The package is for Debian 12 and newer, wherever it is built.
+fn number(program: &str, commits: Option<&str>) -> String {
     let commits = commits.map(|count| format!("+{}", count.trim())).unwrap_or_default();
-    format!("{program}{commits}+deb{debian}")
+    format!("{program}{commits}+deb12")
 }
 
 /// The first `version = "..."`, which is the workspace's.
@@ -131,7 +126,7 @@ pub(super) fn pack(workspace: &Workspace, mosix: &Path, bench: &Path, version: &
 fn pack_deb(workspace: &Workspace, package: &Package, root: &Path, version: &Version, out: &Path) -> Result<String> {
     describe(workspace, package, root, version)?;
     let name = format!("{}.deb", package.stem(version));
-    output_of(workspace.command("dpkg-deb").args(["--root-owner-group", "--build"]).arg(root).arg(out.join(&name)))?;
+    output_of(workspace.command("dpkg-deb").args(["--root-owner-group", "-Zxz", "--build"]).arg(root).arg(out.join(&name)))?;
     Ok(name)
 }
 
@@ -204,9 +199,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_grow_with_commits_and_releases() {
-        assert_eq!(number("0.1.0", Some("325\n"), "12"), "0.1.0+325+deb12");
-        assert_eq!(number("0.1.0", None, "13"), "0.1.0+deb13");
+    fn versions_grow_with_commits() {
+        assert_eq!(number("0.1.0", Some("325\n")), "0.1.0+325+deb12");
+        assert_eq!(number("0.1.0", None), "0.1.0+deb12");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::private_apt::{self, Kind, PrivateApt};
+use super::private_apt::{Kind, PrivateApt};
 use super::{State, Step};
 use crate::steplog::StepLog;
 use crate::workspace::{Workspace, find_program};
@@ -24,7 +24,7 @@ fn directory(workspace: &Workspace, name: &str) -> PathBuf {
 /// Those that this machine can fetch. The tests of the others are skipped.
 fn available(workspace: &Workspace) -> Vec<&'static str> {
     let sysroots = find_program("micromamba", &workspace.tools()).map(|_| SYSROOTS);
-    private_apt::mirror(workspace).ok().map(|_| DEBIAN).into_iter().chain(sysroots.into_iter().flatten()).collect()
+    [DEBIAN].into_iter().chain(sysroots.into_iter().flatten()).collect()
 }
 
 impl Step for CLibraries {

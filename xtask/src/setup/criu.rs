@@ -78,6 +78,8 @@ pub(crate) fn patched_program(workspace: &Workspace) -> Result<PathBuf> {
 pub(super) struct Criu {
     /// Also the plain one, with which only tests compare.
     pub(super) with_plain: bool,
+    /// It runs on this machine, and is not only packed.
+    pub(super) runs_here: bool,
 }
 
 impl Step for Criu {
@@ -95,7 +97,7 @@ impl Step for Criu {
 
     fn advice(&self) -> String {
         format!(
-            "run as root; if no mirror has the source, get criu_{}.orig.tar.xz elsewhere and name it in {}; or install \
+            "if no mirror has the source, get criu_{}.orig.tar.xz elsewhere and name it in {}; or install \
              CRIU >= {} so that `criu check` passes",
             criu_source::PINNED[0].0,
             criu_source::TARBALL_VARIABLE,
@@ -127,6 +129,10 @@ impl Step for Criu {
         if wanted.iter().any(|link| fs::symlink_metadata(link).is_err()) {
             return Ok(State::Missing("not set up yet".into()));
         }
+        if !self.runs_here {
+            let built = State::Ready(format!("with {} patches", criu_build::PATCHES.len()));
+            return Ok(if criu_build::is_current(workspace, &patched) { built } else { State::Missing("it lacks our patches".into()) });
+        }
         let versions = match wanted.into_iter().map(|program| works(workspace, program)).collect::<Result<Vec<_>>>() {
             Ok(versions) => versions.join(" and "),
             Err(why) => return Ok(State::Missing(format!("{why:#}"))),
@@ -146,6 +152,7 @@ impl Step for Criu {
         if !self.with_plain {
             match criu_build::build(workspace, log, false).and_then(|built| built.patched) {
                 Ok(patched) => return link(&workspace.tools_bin().join("criu"), &patched),
+                Err(error) if !self.runs_here => return Err(error),
                 Err(error) => log.note(&format!("a plain one has to do: {error:#}"))?,
             }
         }

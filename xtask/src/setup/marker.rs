@@ -41,7 +41,7 @@ fn file(scope: Scope) -> &'static str {
         Scope::Report => "setup-report.done",
         Scope::Package => "setup-package.done",
         Scope::Machines => "setup-machines.done",
-        Scope::Vagrant => "setup-vagrant.done",
+        Scope::Libvirt => "setup-libvirt.done",
     }
 }
 
@@ -53,6 +53,7 @@ fn fingerprint(workspace: &Workspace, recipes: &str) -> String {
     for tool in ["cargo-nextest", "bpf-linker", "criu", "criu-plain", "fsx"] {
         describe(&mut text, &workspace.tools_bin().join(tool));
     }
+    describe(&mut text, &super::sysroot::directory(workspace));
     describe(&mut text, &super::zdtm_folder(workspace).join("recipe"));
     hex(&Sha256::digest(text.as_bytes()))
 }

@@ -20,6 +20,7 @@ pub(crate) mod private_apt;
 mod pvm;
 mod rust;
 mod suites;
+pub(crate) mod sysroot;
 mod unpacked;
 mod zdtm;
 
@@ -89,14 +90,22 @@ pub(crate) enum Scope {
     Package,
     /// To build packages and install them on virtual machines.
     Machines,
-    /// The same, with Vagrant and libvirt.
-    Vagrant,
+    /// Only libvirt and its qemu.
+    Libvirt,
 }
 
 fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
+    if scope == Scope::Libvirt {
+        return vec![Box::new(packages::FOR_LIBVIRT)];
+    }
     let mut steps: Vec<Box<dyn Step>> = vec![Box::new(packages::SYSTEM)];
-    if matches!(scope, Scope::Package | Scope::Machines | Scope::Vagrant) {
+    let is_for_package = matches!(scope, Scope::Package | Scope::Machines);
+    if scope == Scope::Machines {
+        steps.push(Box::new(packages::FOR_MACHINES));
+    }
+    if is_for_package {
         steps.push(Box::new(packages::FOR_PACKAGING));
+        steps.push(Box::new(sysroot::Sysroot));
     } else {
         steps.push(Box::new(pvm::Pvm));
     }
@@ -109,7 +118,7 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(nextest::Nextest));
         steps.push(Box::new(bpf_linker::BpfLinker));
     }
-    steps.push(Box::new(criu::Criu { with_plain: is_for_tests }));
+    steps.push(Box::new(criu::Criu { with_plain: is_for_tests, runs_here: !is_for_package }));
     if scope == Scope::Everything {
         steps.push(Box::new(packages::FOR_CASES));
         steps.push(Box::new(c_libraries::CLibraries));
@@ -130,12 +139,6 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(jobs::Venv));
         steps.push(Box::new(jobs::Musl));
         steps.extend(jobs::CONDA.map(|step| Box::new(step) as Box<dyn Step>));
-    }
-    if scope == Scope::Vagrant {
-        steps.push(Box::new(packages::FOR_VAGRANT));
-    }
-    if matches!(scope, Scope::Machines | Scope::Vagrant) {
-        steps.push(Box::new(packages::FOR_MACHINES));
     }
     if scope == Scope::Services {
         steps.push(Box::new(unpacked::SERVICES));
@@ -189,8 +192,8 @@ pub(crate) fn ensure_beside(workspace: &Workspace, scope: Scope, build: impl Fn(
     if marker::is_current(workspace, scope, &recipes(&steps(scope))) {
         return build();
     }
-    // Without root the set-up fails at once if it has work to do, and its message should not wait for a build.
-    if packages::require_apt(workspace).is_err() {
+    // Without root the set-up may ask for a password, or fail at once, and that should not wait for a build.
+    if !workspace.is_root() {
         return run(workspace, scope).and_then(|()| build());
     }
     std::thread::scope(|threads| {
@@ -243,6 +246,12 @@ fn provide(step: &dyn Step, workspace: &Workspace) -> Result<()> {
             step.advice()
         )),
     }
+}
+
+/// A value of os-release(5).
+pub(crate) fn os_release(key: &str) -> Option<String> {
+    let text = fs::read_to_string("/etc/os-release").ok()?;
+    text.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix('=')?.trim_matches('"').to_owned()))
 }
 
 fn say(step: &dyn Step, text: &str) {

@@ -94,19 +94,22 @@ pub(super) const FOR_JOBS: Packages = Packages {
     ],
 };
 
-/// They find out which packages have a program's libraries, and pack.
-pub(super) const FOR_PACKAGING: Packages =
-    Packages { name: "Packaging tools", log_name: "packaging-tools", names: &["binutils", "dpkg-dev", "gzip", "tar"] };
+/// They find out which packages have a program's libraries, and pack. Other distributions need the keys for Debian's libraries and disks.
+pub(super) const FOR_PACKAGING: Packages = Packages {
+    name: "Packaging tools",
+    log_name: "packaging-tools",
+    names: &["binutils", "debian-archive-keyring", "dpkg-dev", "gzip", "tar"],
+};
 
 /// They make virtual machines and run them.
 pub(super) const FOR_MACHINES: Packages =
     Packages { name: "Machines", log_name: "machines", names: &["e2fsprogs", "fdisk", "mmdebstrap", "openssh-client", "qemu-utils"] };
 
-/// For a machine without Vagrant. libvirtd only recommends qemu, and does not find the one in `.tools`.
-pub(super) const FOR_VAGRANT: Packages = Packages {
-    name: "Vagrant",
-    log_name: "vagrant",
-    names: &["dnsmasq-base", "libvirt-clients", "libvirt-daemon-system", "qemu-system-x86", "vagrant", "vagrant-libvirt"],
+/// Vagrant's default provider here. libvirtd only recommends qemu, and does not find the one in `.tools`.
+pub(super) const FOR_LIBVIRT: Packages = Packages {
+    name: "libvirt",
+    log_name: "libvirt",
+    names: &["dnsmasq-base", "iptables", "libvirt-clients", "libvirt-daemon-system", "qemu-system-x86"],
 };
 
 impl Step for Packages {
@@ -123,7 +126,7 @@ impl Step for Packages {
     }
 
     fn advice(&self) -> String {
-        format!("run as root on Debian 12 or newer, with a working mirror; by hand: apt-get install {}", self.names.join(" "))
+        "check that `sudo apt-get update` works, and that `sudo apt-get --fix-broken install` has nothing to do; then repeat this".into()
     }
 
     fn recipe(&self) -> String {
@@ -162,13 +165,44 @@ fn not_listed<'a>(listed: &str, wanted: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Installs `wanted` if one of them is missing. All are named: for a new one apt might remove an old one of another version.
-pub(super) fn install(workspace: &Workspace, log: &mut StepLog, wanted: &[&str]) -> Result<()> {
+pub(crate) fn install(workspace: &Workspace, log: &mut StepLog, wanted: &[&str]) -> Result<()> {
     if missing(workspace, wanted).is_empty() {
         return Ok(());
     }
     require_apt(workspace)?;
     update(workspace, log)?;
-    log.run(apt_get(workspace).args(["install", "-o", "DPkg::Lock::Timeout=300", "--yes", "--no-install-recommends"]).args(wanted))
+    let install = || {
+        let mut apt = root_apt_get(workspace);
+        apt.args(["install", "-o", "DPkg::Lock::Timeout=300", "--yes", "--no-install-recommends"]);
+        apt
+    };
+    let qemu: Vec<&str> = missing(workspace, wanted).into_iter().filter(|name| name.starts_with("qemu-")).collect();
+    if let Some(suite) = suite_of_qemu(workspace).filter(|_| !qemu.is_empty()) {
+        add_suite(workspace, log, &suite)?;
+        log.run(install().args(["--target-release", &suite]).args(qemu))?;
+    }
+    log.run(install().args(wanted))
+}
+
+/// The suite of backports, if a part of qemu is from there. The parts of the release itself cannot be installed beside it.
+fn suite_of_qemu(workspace: &Workspace) -> Option<String> {
+    let mut query = workspace.command("dpkg-query");
+    let listed = output_of(query.args(["--show", "--showformat=${Version} ${db:Status-Status}\\n", "qemu-*"])).ok()?;
+    let has_backport = listed.lines().any(|line| line.contains("~bpo") && line.ends_with(" installed"));
+    Some(format!("{}-backports", super::os_release("VERSION_CODENAME")?)).filter(|_| has_backport)
+}
+
+/// Tells apt of a suite of backports, unless it knows it. apt takes from there only what is asked for, and updates of that.
+fn add_suite(workspace: &Workspace, log: &mut StepLog, suite: &str) -> Result<()> {
+    let known = output_of(workspace.command("apt-get").args(["indextargets", "--format", "$(RELEASE)"]))?;
+    if known.lines().any(|release| release == suite) {
+        return Ok(());
+    }
+    let list = format!("/etc/apt/sources.list.d/{suite}.list");
+    let line = format!("deb {} {suite} main", super::private_apt::mirror(workspace));
+    println!("setup: a part of qemu is from {suite}, so the rest must be: adding {list}");
+    log.run(workspace.root_command("sh").args(["-c", r#"echo "$1" >>"$2""#, "sh", &line, &list]))?;
+    fetch_lists(workspace, log)
 }
 
 /// Gets apt's lists, unless this process has done so.
@@ -186,12 +220,12 @@ fn fetch_lists(workspace: &Workspace, log: &mut StepLog) -> Result<()> {
     const PAUSES: usize = 6;
     const PAUSE: Duration = Duration::from_secs(10);
     for _ in 0..PAUSES {
-        if log.run(apt_get(workspace).arg("update")).is_ok() {
+        if log.run(root_apt_get(workspace).arg("update")).is_ok() {
             return Ok(());
         }
         std::thread::sleep(PAUSE);
     }
-    log.run(apt_get(workspace).arg("update"))
+    log.run(root_apt_get(workspace).arg("update"))
 }
 
 /// Whether packages can be installed at all, with the reason in words if not.
@@ -199,11 +233,13 @@ pub(super) fn require_apt(workspace: &Workspace) -> Result<()> {
     if find_program("apt-get", &workspace.tools()).is_none() {
         bail!("this system has no apt-get, and set-up knows no other package manager");
     }
-    let uid = output_of(workspace.command("id").arg("-u"))?;
-    if uid.trim() != "0" {
-        bail!("installing packages takes root, and this runs as uid {}", uid.trim());
-    }
-    Ok(())
+    workspace.expect_root_rights("installing packages")
+}
+
+fn root_apt_get(workspace: &Workspace) -> Command {
+    let mut command = workspace.root_command("env");
+    command.args(["DEBIAN_FRONTEND=noninteractive", "apt-get"]);
+    command
 }
 
 /// apt-get that asks nothing.

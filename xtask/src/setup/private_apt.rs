@@ -9,10 +9,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::packages::{self, apt_get};
+use super::packages::apt_get;
 use crate::steplog::{StepLog, output_of};
 use crate::workspace::Workspace;
 
+const DEFAULT_MIRROR: &str = "http://deb.debian.org/debian";
 /// Debian's archive keys, under their new and their old name.
 const KEYRINGS: [&str; 2] = ["/usr/share/keyrings/debian-archive-keyring.pgp", "/usr/share/keyrings/debian-archive-keyring.gpg"];
 
@@ -42,10 +43,9 @@ impl<'a> PrivateApt<'a> {
             let path = apt.dir.join(sub);
             fs::create_dir_all(&path).with_context(|| format!("cannot make the folder {}", path.display()))?;
         }
-        let sources = match mirror(workspace) {
-            Ok(mirror) => sources_text(kind, suites, &mirror),
-            Err(error) => ubuntu_sources(&labelled_mirror(workspace, "Ubuntu").filter(|_| kind == Kind::Source).ok_or(error)?),
-        };
+        // Ubuntu's copy of Debian's keys may be too old for the suites that have CRIU's source.
+        let ubuntu = labelled_mirror(workspace, "Ubuntu").filter(|_| kind == Kind::Source);
+        let sources = ubuntu.map_or_else(|| sources_text(kind, suites, &mirror(workspace)), |ubuntu| ubuntu_sources(&ubuntu));
         fs::write(apt.sources(), sources).with_context(|| format!("cannot write {}", apt.sources().display()))?;
         // It fails as a whole if one suite is not there; what it got counts.
         if let Err(error) = log.run(apt.command("apt-get").arg("update")) {
@@ -67,6 +67,8 @@ impl<'a> PrivateApt<'a> {
             "Dir::Etc::sourceparts=/dev/null".to_owned(),
             format!("Dir::State::lists={dir}/lists"),
             format!("Dir::Cache={dir}/cache"),
+            // It installs nothing, and may run without root.
+            "Debug::NoLocking=1".to_owned(),
             // The user _apt may not be able to write here.
             "APT::Sandbox::User=root".to_owned(),
         ] {
@@ -81,15 +83,9 @@ impl<'a> PrivateApt<'a> {
     }
 }
 
-/// The base address of the Debian mirror that this system uses.
-pub(crate) fn mirror(workspace: &Workspace) -> Result<String> {
-    let ask = || labelled_mirror(workspace, "Debian");
-    if let Some(found) = ask() {
-        return Ok(found);
-    }
-    // A fresh container has no lists: apt then knows nothing.
-    packages::update(workspace, &mut StepLog::create(&workspace.setup_log_dir(), "apt-lists")?)?;
-    ask().context("the system's apt sources name no Debian mirror")
+/// The base address of the Debian mirror that this system uses, or else of Debian's default one.
+pub(crate) fn mirror(workspace: &Workspace) -> String {
+    labelled_mirror(workspace, "Debian").unwrap_or_else(|| DEFAULT_MIRROR.to_owned())
 }
 
 fn labelled_mirror(workspace: &Workspace, label: &str) -> Option<String> {
@@ -104,11 +100,12 @@ fn ubuntu_sources(mirror: &str) -> String {
     format!("Types: deb-src\nURIs: {mirror}\nSuites: devel resolute questing\nComponents: universe\nSigned-By: {keyring}\n")
 }
 
+/// A list of mirrors or a local directory would be missing in a chroot.
 fn find_mirror(listed: &str, wanted: &str) -> Option<String> {
     listed
         .lines()
         .filter_map(|line| line.split_once('|'))
-        .find(|(label, uri)| *label == wanted && !uri.is_empty())
+        .find(|(label, uri)| *label == wanted && uri.starts_with("http"))
         .map(|(_, uri)| uri.trim_end_matches('/').to_owned())
 }
 
@@ -118,6 +115,10 @@ fn sources_text(kind: Kind, suites: &str, mirror: &str) -> String {
         Kind::Binary => "deb",
     };
     let mut text = format!("Types: {types}\nURIs: {mirror}\nSuites: {suites}\nComponents: main\n");
+    if kind == Kind::Source {
+        // Sources are pinned by their hashes, so a mirror that lags behind does no harm.
+        text += "Check-Valid-Until: no\n";
+    }
     // Without one, apt's own trusted keys are used.
     if let Some(keyring) = KEYRINGS.iter().find(|path| Path::new(path).exists()) {
         text += &format!("Signed-By: {keyring}\n");
@@ -134,7 +135,7 @@ mod tests {
         let listed = "Debian-Security|http://mirror.example/security/\nDebian|http://mirror.example/debian/\n";
         assert_eq!(find_mirror(listed, "Debian").as_deref(), Some("http://mirror.example/debian"));
         assert_eq!(find_mirror("Ubuntu|http://mirror.example/ubuntu/\n", "Debian"), None);
-        assert_eq!(find_mirror("", "Debian"), None);
+        assert_eq!(find_mirror("Debian|mirror+file:/etc/apt/mirrors/debian.list/\n", "Debian"), None);
     }
 
     #[test]

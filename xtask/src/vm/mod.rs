@@ -12,6 +12,7 @@
 mod archive;
 mod console;
 mod fetch;
+mod host;
 mod image;
 mod machines;
 

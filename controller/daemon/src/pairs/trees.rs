@@ -3,11 +3,12 @@
 //! A file server that does not answer blocks whoever asks for a file: everything but the parsers belongs in a helper thread.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use mosix_eligibility::facts::{Mount, is_network_file_system};
+use nix::sys::statfs::{AUTOFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
 /// Folders that are compared.
@@ -87,8 +88,14 @@ impl Probe {
         Self(Path::new(tree).join(format!(".mosix-{key:016x}-{side}")))
     }
 
-    fn create(&self) -> std::io::Result<File> {
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0)
+    /// An automounter's directory has no files, and would ask its file server for each name.
+    fn path(&self) -> io::Result<&Path> {
+        let is_automounter = |dir: &Path| statfs(dir).is_ok_and(|found| found.filesystem_type() == AUTOFS_SUPER_MAGIC);
+        if self.0.parent().is_some_and(is_automounter) { Err(ErrorKind::NotFound.into()) } else { Ok(&self.0) }
+    }
+
+    fn create(&self) -> io::Result<File> {
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(self.path()?)
     }
 
     /// Makes the file, for this user.
@@ -105,7 +112,7 @@ impl Probe {
 
     /// Looks for it.
     pub(super) fn look(&self) -> Sight {
-        if let Ok(found) = fs::symlink_metadata(&self.0) {
+        if let Ok(found) = self.path().and_then(fs::symlink_metadata) {
             return Sight::Owner(found.uid());
         }
         // Whether a file can be made is decided by the server, not by what this node remembers.
@@ -122,12 +129,12 @@ impl Probe {
 
     /// Has this node remember that there is no such file, as it does after a program has looked in vain.
     pub(super) fn miss(&self) {
-        let _ = fs::symlink_metadata(&self.0);
+        let _ = self.path().and_then(fs::symlink_metadata);
     }
 
     /// Deletes it, if it is there.
     pub(super) fn remove(&self) {
-        let _ = fs::remove_file(&self.0);
+        let _ = self.path().and_then(fs::remove_file);
     }
 }
 
