@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind};
 use mosix_model::{Features, baseline};
 use mosix_sys::procfs;
 
-pub use self::code::Code;
+pub use self::code::{Code, LIBGCC};
 use self::loader::Loader;
 pub(crate) use self::xsave::StateSizes;
 pub use self::xsave::{changed_state_bytes, grown_state_bytes};

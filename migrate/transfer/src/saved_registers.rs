@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Result;
+use mosix_attributes::cpu::LIBGCC;
 use mosix_criu::images::positions::{self, Position};
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs;
@@ -34,8 +35,13 @@ fn place_of_area(pid: i32, position: Position, state_bytes: u16) -> io::Result<O
     let maps = procfs::text(pid, "maps")?;
     let mapping = |address| procfs::maps(&maps).find(|entry| entry.addresses().is_some_and(|range| range.contains(&address)));
     // Binding a function takes no system call.
-    if !position.is_in_call && mapping(position.instruction).is_some_and(|entry| entry.name.contains("/ld-linux")) {
+    let is_in = |name| !position.is_in_call && mapping(position.instruction).is_some_and(|entry| entry.name.contains(name));
+    if is_in("/ld-linux") {
         return Ok(Some("the dynamic loader"));
+    }
+    // Its constructor may have seen XSAVE in CPUID, and be about to execute XGETBV. It calls no other library in between.
+    if is_in(LIBGCC) {
+        return Ok(Some("libgcc"));
     }
     let Some(stack) = mapping(position.stack).and_then(|entry| entry.addresses()) else { return Ok(None) };
     let start = position.stack - position.stack % ALIGNMENT as u64;
@@ -100,6 +106,17 @@ mod tests {
         position.stack = number(call.split_whitespace().nth_back(1).unwrap());
         position.blocked = number(status.lines().find_map(|line| line.strip_prefix("SigBlk:\t")).unwrap());
         position
+    }
+
+    #[test]
+    fn a_thread_in_libgcc_may_be_about_to_use_xsave() {
+        let pid = std::process::id().cast_signed();
+        let maps = procfs::text(pid, "maps").unwrap();
+        let code = procfs::maps(&maps).find(|entry| entry.name.contains(LIBGCC) && entry.permissions.contains('x')).unwrap();
+        let mut position = Position::default();
+        assert_eq!(place_of_area(pid, position, 9999).unwrap(), None);
+        position.instruction = code.addresses().unwrap().start;
+        assert_eq!(place_of_area(pid, position, 9999).unwrap(), Some("libgcc"));
     }
 
     #[test]

@@ -19,7 +19,9 @@ use crate::patch::LOADER;
 /// These choose among their variants by the loader's list of active features.
 const GLIBC: [&str; 4] = [LOADER, "/libc.so.6", "/libm.so.6", "/libmvec.so.1"];
 /// These execute CPUID, but neither generate nor load code by its result.
-const GCC: [&str; 2] = ["/libgcc_s.so", "/libstdc++.so"];
+const GCC: [&str; 2] = [LIBGCC, "/libstdc++.so"];
+/// Part of the path of GCC's runtime library.
+pub const LIBGCC: &str = "/libgcc_s.so";
 const MAX_INSTRUCTION_BYTES: usize = 15;
 const PIECE_BYTES: u64 = 1 << 20;
 /// Maximum number of files in a [`Cache`].
@@ -118,6 +120,9 @@ impl Code {
         KNOWN.get(self, |file| {
             let mut used = [false; 256];
             scan(file, self.is_among(&GLIBC), |piece, length| ControlFlow::Continue(decode(piece, length, &mut used)))?;
+            // Each Rust program maps this library. Its one XGETBV follows a CPUID that allows it, and a move to a CPU without XSAVE
+            // is repeated if a thread is in between.
+            used[usize::from(CpuidFeature::XSAVE as u8)] &= !self.is_among(&[LIBGCC]);
             Ok(features_of(&used))
         })
     }
@@ -214,6 +219,15 @@ mod tests {
         let mut used = [false; 256];
         assert_eq!(decode(&[vpaddd, tzcnt, lzcnt].concat(), 9, &mut used), 12);
         assert_eq!(features_of(&used).to_string(), "avx2, abm");
+    }
+
+    #[test]
+    fn libgcc_needs_no_xsave() {
+        let libgcc = Code::mapped(std::process::id().cast_signed()).into_iter().find(|code| code.is_among(&[LIBGCC])).unwrap();
+        if !rustix::process::geteuid().is_root() {
+            return println!("skipped: needs root");
+        }
+        assert!(!libgcc.instructions().unwrap().flags().any(|flag| flag == "xsave"));
     }
 
     /// Each CPU since 2006 has LAHF, and the other three need a system call or a CPUID first.
