@@ -9,8 +9,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 

@@ -35,7 +35,7 @@ const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed (standard error says why)
 
 /// Static placement by PVM against live balancing, on a lab of workstations or on real machines.
 #[derive(Debug, Parser)]
-#[command(name = "pvm-bench", version = mosix_wire::release!(), after_help = EXIT_CODES)]
+#[command(name = "pvm-bench", version = mosix_api::release!(), after_help = EXIT_CODES)]
 struct Cli {
     #[arg(long, global = true, help = Link::HELP)]
     link: Option<Link>,

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request, Stats, Status};
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
-use mosix_wire::control::{Reply, Request, Stats, Status};
 use nix::sys::signal::Signal;
 
 use crate::{BenchError, Result, failed, folders};
@@ -513,7 +513,7 @@ pub fn ask_again(socket: &Path, request: &Request, mut again: impl FnMut(&str) -
     loop {
         match last_reply(socket, request)? {
             Reply::Error { message, passing, .. } => {
-                if !(passing.unwrap_or_else(|| mosix_wire::older::is_transient(&message)) && again(&message)) {
+                if !(passing == Some(true) && again(&message)) {
                     return Err(message);
                 }
                 std::thread::sleep(RETRY_PAUSE);

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag, default_run_dir};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, StopFlag};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 

@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag, find_beside};
-use mosix_wire::control::{Reply, Request};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::Signal;
 

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 

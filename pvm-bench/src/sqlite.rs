@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write, pipe};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mosix_api::control::Request;
 use mosix_lab::{Child, Exec, Lab, Node, StopFlag, default_run_dir};
-use mosix_wire::control::Request;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, StopFlag};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""A process that has renounced writable code with PR_SET_MDWE (Linux 6.3) still cannot map any."""
+"""A process that has renounced writable code with PR_SET_MDWE still cannot map any."""
 import ctypes, mmap, os, time
 
 PR_SET_MDWE, PR_GET_MDWE = 65, 66

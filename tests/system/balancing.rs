@@ -5,9 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, find_beside};
 use mosix_policy::Case;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 

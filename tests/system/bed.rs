@@ -5,11 +5,10 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mosix_criu::Criu;
+use mosix_api::control::{Reply, Request, Stance};
 use mosix_lab::{Child, Exec, Folders, Lab, LabSpec, Link, Node, StopFlag};
-use mosix_wire::control::{Reply, Request, Stance};
 use nix::sys::signal::Signal;
-use pvm_bench::cluster::{Cluster, ClusterSpec, find_criu, obstacle};
+use pvm_bench::cluster::{Cluster, ClusterSpec, obstacle};
 use tempfile::TempDir;
 
 use crate::lending::Loan;
@@ -108,15 +107,6 @@ impl Bed {
         Some(Self::boot_in(lab, dir, spec, settings.iter().copied().map(str::to_owned).collect()))
     }
 
-    /// One for processes with sockets of TCP and UDP, which do not move on every kernel.
-    pub(crate) fn boot_for_sockets(name: &str, nodes: usize, settings: &[&str]) -> Option<Self> {
-        if !mosix_network::is_supported() {
-            println!("skipped: {}", mosix_network::NetworkError::Old);
-            return None;
-        }
-        Self::boot_with(name, nodes, false, settings)
-    }
-
     pub(crate) fn boot_in(lab: Lab, dir: TempDir, spec: ClusterSpec, settings: Vec<String>) -> Self {
         let id = lab.id().to_owned();
         crate::steps::seed_delays(&lab);
@@ -145,7 +135,7 @@ impl Bed {
     }
 
     /// The counters of one node.
-    pub(crate) fn counters(&self, node: usize) -> mosix_wire::control::Stats {
+    pub(crate) fn counters(&self, node: usize) -> mosix_api::control::Stats {
         match self.ask(node, &Request::Stats) {
             Ok(Reply::Stats(stats)) => stats,
             other => panic!("{other:?}"),
@@ -446,11 +436,6 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<T, Stri
             Err(_) => std::thread::sleep((started.elapsed() / 4).clamp(Duration::from_millis(5), Duration::from_millis(50))),
         }
     }
-}
-
-/// Whether the CRIU of the lab has this one of our patches.
-pub(crate) fn criu_has(patch: &str) -> bool {
-    Criu::at(find_criu().unwrap()).features().unwrap().patches.iter().any(|has| has == patch)
 }
 
 /// The status of a program, which must end.

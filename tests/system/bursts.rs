@@ -5,9 +5,9 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mosix_api::control::{Reply, Request};
+use mosix_api::events::{PLACED, Query, What};
 use mosix_lab::Child;
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::events::{PLACED, Query, What};
 use nix::sys::signal::Signal;
 use pvm_bench::resets;
 
@@ -37,11 +37,6 @@ pub(crate) fn boot(name: &str, nodes: usize, more: &[&str]) -> Option<(Bed, Path
     let bed = Bed::boot_with(name, nodes, true, &[&["timing.period_ms=1000", "automatic.min_age_ms=1000"], more].concat())?;
     if !bed.counters(0).probe.starts_with("bpf") {
         println!("skipped: placement needs BPF");
-        return None;
-    }
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    if release.split('.').take(2).map(|number| number.parse::<u32>().unwrap()).lt([6, 8]) {
-        println!("skipped: the gate needs Linux 6.8");
         return None;
     }
     bed.lab.set_quota(false).unwrap();

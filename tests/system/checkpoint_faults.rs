@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use mosix_api::checkpoint::{Checkpoint, numbers};
 use mosix_lab::{Child, Exec};
-use mosix_wire::checkpoint::{Checkpoint, numbers};
 
 use crate::bed::{self, Bed, eventually};
 use crate::checkpoints::{alone, lines, mosixctl};
@@ -201,9 +201,6 @@ fn lab_a_job_larger_than_the_state_folder_is_saved_with_any_file_name() {
 fn lab_a_guest_larger_than_its_holders_state_directory_is_saved() {
     let Some(bed) = Bed::boot("spill", 2, false) else { return };
     bed.throttle();
-    if !bed::criu_has("mosix-premem") {
-        return println!("skipped: with this CRIU the guest does not fit on its way there");
-    }
     let on_holder = |script: &str| bed.node(1).output(Exec::new(["sh", "-ec", script]).throttled(false)).unwrap();
     let file = bed.file("job");
     let script = format!("exec </dev/null 2>/dev/null\nballast=$(head -c 30000000 /dev/zero | tr '\\0' x)\n{SCRIPT}");

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use mosix_api::checkpoint::{Checkpoint, numbers};
 use mosix_lab::{Exec, find_beside};
-use mosix_wire::checkpoint::{Checkpoint, numbers};
 
 use crate::bed::{self, Bed, eventually};
 use crate::counter::{SCRIPT, STATUS, assert_no_gap};

@@ -2,16 +2,16 @@
 
 use std::process::Command;
 
-use crate::bed::{Bed, NO_REBUILD, criu_has};
+use crate::bed::{Bed, NO_REBUILD};
 use crate::scenario::Scenario;
 
 fn run(scenario: &str, settings: &[&str]) {
     let as_user = ["--reuid", "4242", "--regid", "4242", "--clear-groups", "bwrap", "--dev-bind", "/", "/", "true"];
     let has_bubblewrap = Command::new("setpriv").args(as_user).status().is_ok_and(|status| status.success());
-    if !(has_bubblewrap && pvm_bench::cluster::find_criu().is_ok() && criu_has("mosix-container")) {
-        return println!("skipped: needs root, bubblewrap with unprivileged user namespaces, and a CRIU with patch 0050");
+    if !has_bubblewrap {
+        return println!("skipped: needs root, and bubblewrap with unprivileged user namespaces");
     }
-    let Some(bed) = Bed::boot_for_sockets(&format!("ct-{scenario}{}", settings.len()), 3, settings) else { return };
+    let Some(bed) = Bed::boot_with(&format!("ct-{scenario}{}", settings.len()), 3, false, settings) else { return };
     Scenario::start(&bed, scenario, include_str!("containers.sh"), &[scenario]).finish();
 }
 

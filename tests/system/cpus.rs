@@ -1,6 +1,6 @@
 //! CPUs of different kinds: a process goes only where the CPU has all that it may use. The machine is one; a node of the lab says that its CPU can do less.
 
-use mosix_wire::control::{Reply, Request};
+use mosix_api::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 use crate::bursts;

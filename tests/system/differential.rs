@@ -107,9 +107,6 @@ fn lab_a_seek_moves_a_shared_position_for_all() {
 
 #[test]
 fn lab_a_pending_connection_does_not_prevent_a_recall_for_another_process() {
-    if !mosix_network::is_supported() {
-        return println!("skipped: {}", mosix_network::NetworkError::Old);
-    }
     let steps =
         "2 tcp-listen l, 2 move node3, 2 map m mapped rw, 1 tcp-connect c, 1 send c 7 1, 1 cat mapped, 2 tcp-accept a l, 2 receive a 7";
     assert_same("pending", &[steps]);

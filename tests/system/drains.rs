@@ -8,7 +8,6 @@ use mosix_sys::fail_point::FailPoint;
 use tempfile::TempDir;
 
 use crate::bed::{Bed, eventually};
-use crate::plain;
 use crate::scenario::Scenario;
 use crate::steps::{self, Route};
 
@@ -62,13 +61,6 @@ fn lab_connections_between_jobs_survive_a_reboot_with_their_data() {
 #[test]
 fn lab_a_notebook_and_a_shared_wal_database_survive_a_reboot() {
     boots(&["servers", "servers_after"]);
-}
-
-#[test]
-fn lab_a_plain_criu_parks_no_job_whose_lock_it_would_lose() {
-    let Some(bed) = plain::boot("mapped-lock", &[plain::PLAIN], &[]) else { return };
-    let disk = Disk::new();
-    disk.start(&bed, "refused", "mapped_lock_refused").finish();
 }
 
 #[test]

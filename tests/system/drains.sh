@@ -88,14 +88,6 @@ servers() {
 
 servers_after() { finish notebook database-a database-b; }
 
-# Without CAP_SYS_RESOURCE a plain CRIU dumps only root's processes.
-mapped_lock_refused() {
-    detached python3 ../jobs.py database a
-    await test -e database-a.up
-    refused 'lock on a mapped file' mosixctl park "$(pgrep -f 'database a')"
-    finish database-a
-}
-
 # Its named semaphores and the directory of its socket are deleted as by a boot.
 pool() {
     detached setpriv --reuid 4246 --regid 4246 --clear-groups python3 ../jobs.py pool
@@ -198,13 +190,7 @@ faulty() {
 across_releases() {
     filed out perl -e "$counter"
     grows out
-    filed other sleep 600
-    await test -e other
-    refused 'older mosixd' mosixctl node drain --all
-    parked 0
-    kill $!
-    exits 143 wait $!
-    mosixctl node drain --all 2>&1 | grep 'older mosixd'
+    mosixctl node drain --all --park
     parked 1
     touch saved
     await test -e continue

@@ -60,9 +60,6 @@ fn lab_a_parent_sees_the_true_exit_status() {
 
 /// A tree in which a child has ended, and is waited for only after the move. Shells wait at once.
 fn assert_a_late_wait_tells_all(bed: &Bed) {
-    if !bed::criu_has("mosix-zombies") {
-        return println!("skipped: this CRIU cuts the exit codes of children that were not waited for");
-    }
     const PARENT: &str = "$p = fork; exit 191 unless $p; 1 until -e $ARGV[0]; waitpid $p, 0; exit $? >> 8";
     let file = bed.file("late");
     let mut parent = bed.start(bed.program("late", vec!["perl".into(), "-e".into(), PARENT.into(), file.clone().into()]));

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec};
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 use crate::processes;

@@ -1,6 +1,6 @@
 //! A process can grow after each kind of move, and a guest that has grown can come home. The scenarios are in `growth.sh`.
 
-use mosix_wire::control::Stance;
+use mosix_api::control::Stance;
 
 use crate::bed::Bed;
 use crate::scenario::Scenario;

@@ -34,10 +34,7 @@ fn lab_a_guest_keeps_its_eventfd_semaphore_and_its_landlock_rules() {
     bed.must_move(pid, "node2");
     assert_eq!(run("kept.append(os.eventfd(5, os.EFD_SEMAPHORE))"), "None");
     is_home();
-    // Linux 6.1 does not show the flag.
-    if run("'semaphore' in open(f'/proc/self/fdinfo/{kept[0]}').read()") == "True" {
-        bed.must_stay(pid, "node2", "eventfd semaphore");
-    }
+    bed.must_stay(pid, "node2", "eventfd semaphore");
     assert_eq!(run("os.eventfd_read(kept[0]), os.close(kept[0])"), "(1, None)");
 
     bed.must_move(pid, "node2");

@@ -140,10 +140,6 @@ fn lab_a_moving_parent_counts_its_remote_child_once() {
 
 #[test]
 fn lab_a_process_that_handles_its_own_system_calls_stays() {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    if release.split('.').map_while(|number| number.parse::<u32>().ok()).lt([6, 4]) {
-        return println!("skipped: needs Linux 6.4");
-    }
     run(&["own_system_calls"]);
 }
 

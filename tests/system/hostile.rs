@@ -94,9 +94,6 @@ const OWNER: &str =
 #[test]
 fn lab_a_user_gets_no_file_of_another_one_by_its_name() {
     let Some(bed) = Bed::boot_shared_with("owners", 3, &["files.home_trees=[]"]) else { return };
-    if !bed::criu_has("mosix-owners") {
-        return println!("skipped: this CRIU does not compare owners");
-    }
     // Each node has a folder of this name for itself. The files agree in all but their owner, or in all.
     let file = Path::new("/run/mosix/data");
     for (node, owner) in [(0, "1000"), (1, "0"), (2, "1000")] {

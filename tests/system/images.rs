@@ -126,9 +126,6 @@ fn lab_a_library_that_has_asked_a_better_cpu_stays_with_such() {
 #[test]
 fn lab_reserved_addresses_move_and_supplied_pages_do_not() {
     let Some(bed) = Bed::borrow("sparse") else { return };
-    if !bed::criu_has("mosix-sparse") {
-        return println!("skipped: CRIU lacks the patch mosix-sparse");
-    }
     // 20 TiB with MAP_NORESERVE: looking at each page would take longer than a move may. pipe(2) writes its descriptors to some of them.
     let program = r#"my $at = syscall(9, 0, 20 << 40, 3, 0x4022, -1, 0); $at > 0 or die; my @places = map { $at + $_ * (1 << 40) + 4096 * $_ } 0 .. 19;
         sub look { join "", map { unpack("P8", pack("Q", $_)) } @places } syscall(22, $_) == 0 or die for @places;

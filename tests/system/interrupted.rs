@@ -15,7 +15,7 @@ fn lab_a_signal_does_not_make_a_held_call_of_a_static_program_fail() {
 }
 
 fn assert_no_call_fails(name: &str, linking: &str) {
-    let Some(bed) = Bed::boot_for_sockets(name, 3, &[]) else { return };
+    let Some(bed) = Bed::boot(name, 3, false) else { return };
     let program = bed.compile("interrupted", include_str!("interrupted.c"), &[linking]);
     let ((stdin, mut orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
     let child = bed.start(bed.program("eintr", vec![program.into()]).stdin(stdin).stdout(stdout));

@@ -9,8 +9,7 @@ use std::process::Command;
 use mosix_lab::Child;
 use nix::poll::{PollFd, PollFlags, poll};
 
-use crate::bed::{Bed, criu_has, eventually};
-use crate::plain;
+use crate::bed::{Bed, eventually};
 
 /// A program that answers each line of its input with one line.
 struct Program {
@@ -55,11 +54,10 @@ impl Program {
 
 fn has_rings() -> bool {
     let is_enabled = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|value| value.trim() == "0");
-    let has_rings = is_enabled && pvm_bench::cluster::find_criu().is_ok() && criu_has("mosix-uring");
-    if !has_rings {
-        println!("skipped: needs io_uring, and a CRIU with patch 0028");
+    if !is_enabled {
+        println!("skipped: needs io_uring");
     }
-    has_rings
+    is_enabled
 }
 
 /// Moves a process, whose rings must not keep it from being rebuilt at home.
@@ -122,16 +120,6 @@ fn lab_rings_in_use_stay() {
             }
         }
         program.run("one");
-    }
-}
-
-#[test]
-fn lab_rings_need_the_patched_criu_on_both_nodes() {
-    for (name, programs, words) in [("ring-from", [plain::PLAIN, "criu"], "patch"), ("ring-to", ["criu", plain::PLAIN], "io_uring")] {
-        let Some(bed) = has_rings().then(|| plain::boot(name, &programs, &[])).flatten() else { return };
-        let mut program = Program::with_rings(&bed);
-        program.assert_stays(&bed, words);
-        program.run("many");
     }
 }
 

@@ -10,7 +10,7 @@ const ROUTE: [&str; 3] = ["node2", "node3", "node1"];
 
 #[test]
 fn lab_queues_options_and_errors_survive_moves() {
-    let Some(bed) = Bed::boot_for_sockets("kernelstate", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("kernelstate", 3, false) else { return };
     let job = separate(&bed);
     let program = Program::start(&bed, "state", include_str!("kernel_state.py"));
     program.reaches("ready");

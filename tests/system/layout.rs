@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Top-level directories. A crate may use crates of its own directory and of earlier ones.
-const LAYERS: [&str; 9] = ["ebpf", "common", "migrate", "controller", "pvm-bench", "vagrant", "tests", "xtask", "compat"];
+const LAYERS: [&str; 8] = ["ebpf", "common", "migrate", "controller", "pvm-bench", "vagrant", "tests", "xtask"];
 
 fn layer(root: &Path, path: &Value) -> Option<usize> {
     let top = Path::new(path.as_str()?).strip_prefix(root).unwrap().iter().next().unwrap();

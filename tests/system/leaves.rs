@@ -28,7 +28,7 @@ struct Tally {
 }
 
 impl Tally {
-    fn count(&mut self, result: Result<mosix_wire::control::Moved, String>) {
+    fn count(&mut self, result: Result<mosix_api::control::Moved, String>) {
         match result {
             Ok(_) => self.moves += 1,
             Err(why) => *self.stays.entry(without_numbers(&why)).or_default() += 1,

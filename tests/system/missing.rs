@@ -1,7 +1,7 @@
 //! Processes with files that other nodes do not have.
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec};
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{Bed, eventually};
 

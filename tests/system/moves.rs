@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mosix_wire::control::{Moved, Reply, Request};
+use mosix_api::control::{Moved, Reply, Request};
 
 use crate::bed::{Bed, PATIENCE, eventually};
 

@@ -22,7 +22,7 @@ const TOUR: [&str; 4] = ["node2", "node3", "node1", "node2"];
 
 #[test]
 fn lab_a_server_moves_and_its_clients_notice_nothing() {
-    let Some(bed) = Bed::boot_for_sockets("serve", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("serve", 3, false) else { return };
     let server = Talker::server(&bed, 0, "server", "[::]:7700");
     let outside = format!("{}:7700", bed.node(0).ip);
     let clients = [
@@ -55,7 +55,7 @@ fn lab_a_server_moves_and_its_clients_notice_nothing() {
 
 #[test]
 fn lab_a_client_moves_and_its_servers_notice_nothing() {
-    let Some(bed) = Bed::boot_for_sockets("call", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("call", 3, false) else { return };
     let servers = [Talker::server(&bed, 0, "at-home", "0.0.0.0:7701"), Talker::server(&bed, 1, "elsewhere", "0.0.0.0:7701")];
     let elsewhere = format!("{}:7701", bed.node(1).ip);
     let clients = [
@@ -78,7 +78,7 @@ fn lab_a_move_that_fails_breaks_no_connection() {
     if !steps::are_enabled() {
         return;
     }
-    let Some(bed) = Bed::boot_for_sockets("serve-on", 2, &[]) else { return };
+    let Some(bed) = Bed::boot("serve-on", 2, false) else { return };
     let server = Talker::server(&bed, 0, "server", "0.0.0.0:7700");
     let steady = Talker::client(&bed, 0, Habit::Steady, "127.0.0.1:7700");
     let fresh = Talker::client(&bed, 1, Habit::Fresh, &format!("{}:7700", bed.node(0).ip));
@@ -92,7 +92,7 @@ fn lab_a_move_that_fails_breaks_no_connection() {
 
 #[test]
 fn lab_sockets_that_are_opened_away_are_at_home() {
-    let Some(bed) = Bed::boot_for_sockets("serve-late", 3, &["moving.home_network=true"]) else { return };
+    let Some(bed) = Bed::boot_with("serve-late", 3, false, &["moving.home_network=true"]) else { return };
     let server = Talker::late_server(&bed, "late", "0.0.0.0:7702");
     bed.must_move(server.pid(), "node2");
     server.begin();
@@ -126,7 +126,7 @@ fn outside(bed: &Bed, port: u16) -> Vec<String> {
 
 #[test]
 fn lab_members_talk_to_a_guest_past_its_home() {
-    let Some(mut bed) = Bed::boot_for_sockets("direct", 3, &[]) else { return };
+    let Some(mut bed) = Bed::boot("direct", 3, false) else { return };
     let server = Talker::server(&bed, 0, "server", "[::]:7705");
     let addresses = outside(&bed, 7705);
     let clients: Vec<Talker> =
@@ -151,7 +151,7 @@ fn lab_members_talk_to_a_guest_past_its_home() {
 
 #[test]
 fn lab_on_trusted_links_the_kernel_carries_connections() {
-    let Some(bed) = Bed::boot_for_sockets("lanes", 3, &["moving.trusted=[\"0.0.0.0/0\"]"]) else { return };
+    let Some(bed) = Bed::boot_with("lanes", 3, false, &["moving.trusted=[\"0.0.0.0/0\"]"]) else { return };
     talk_by_lanes(&bed);
 }
 
@@ -202,7 +202,7 @@ fn can_tunnel(bed: &Bed) -> bool {
 
 #[test]
 fn lab_two_guests_talk_past_their_home() {
-    let Some(bed) = Bed::boot_for_sockets("kin", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("kin", 3, false) else { return };
     let server = Talker::server(&bed, 0, "server", "[::]:7706");
     let outside = format!("{}:7706", bed.node(0).ip);
     let clients = [
@@ -233,7 +233,7 @@ fn lab_many_servers_are_away_at_once() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, 100 + 10 * u64::from(count), most).unwrap();
     // Hundreds take minutes, in which a busy machine may let a daemon wait for longer than the leases of other tests.
-    let Some(bed) = Bed::boot_for_sockets("crowd", 2, &["timing.lease_ms=60000"]) else { return };
+    let Some(bed) = Bed::boot_with("crowd", 2, false, &["timing.lease_ms=60000"]) else { return };
     let mut servers: Vec<(SocketAddr, Child)> =
         (10_000..10_000 + count).map(|port| ((Ipv4Addr::LOCALHOST, port).into(), paths::start(bed.node(0), port).unwrap())).collect();
     let home = File::open(format!("/proc/{}/ns/net", bed.daemon(0))).unwrap();
@@ -269,7 +269,7 @@ fn lab_many_servers_are_away_at_once() {
 #[test]
 fn lab_many_servers_go_home_at_once() {
     let count = std::env::var("MOSIX_TEST_SERVERS").map_or(SERVERS, |text| text.parse().unwrap());
-    let Some(bed) = Bed::boot_for_sockets("rush", 2, &["timing.stop_ms=300000"]) else { return };
+    let Some(bed) = Bed::boot_with("rush", 2, false, &["timing.stop_ms=300000"]) else { return };
     let servers: Vec<(SocketAddr, Child)> =
         (10_000..10_000 + count).map(|port| ((Ipv4Addr::LOCALHOST, port).into(), paths::start(bed.node(0), port).unwrap())).collect();
     let home = File::open(format!("/proc/{}/ns/net", bed.daemon(0))).unwrap();

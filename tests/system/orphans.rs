@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 
-use mosix_wire::control::Stance;
+use mosix_api::control::Stance;
 
 use crate::bed::{Bed, eventually, status};
 use crate::forks::at_home;

@@ -5,8 +5,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 
+use mosix_api::control::{Paging, Stance};
 use mosix_lab::{Child, StopFlag, find_beside};
-use mosix_wire::control::{Paging, Stance};
 use nix::sys::signal::Signal;
 use pvm_bench::memory_limit::MemoryLimit;
 

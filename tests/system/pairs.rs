@@ -1,7 +1,7 @@
 //! What does not fit between two nodes is found by either of them.
 
+use mosix_api::control::{Check, Health, Reply, Request};
 use mosix_lab::Exec;
-use mosix_wire::control::{Check, Health, Reply, Request};
 
 use crate::bed::Bed;
 

@@ -508,7 +508,7 @@ while True:
 
 #[test]
 fn lab_a_remote_child_keeps_its_port_and_its_lock_when_its_parent_moves() {
-    let Some(bed) = Bed::boot_for_sockets("ports", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("ports", 3, false) else { return };
     let dir = bed.file("ports");
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("listeners.py"), LISTENERS).unwrap();

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use mosix_api::control::Stance;
 use mosix_lab::Child;
-use mosix_wire::control::Stance;
 
 use crate::bed::{self, Bed, eventually};
 
@@ -75,18 +75,8 @@ impl Program {
     }
 }
 
-/// Starts a lab, unless its CRIU cannot give a guest the filter that semaphores need.
-fn boot(name: &str, nodes: usize) -> Option<Bed> {
-    let bed = Bed::boot(name, nodes, false)?;
-    if !bed::criu_has("mosix-filter") {
-        println!("skipped: needs the patched CRIU");
-        return None;
-    }
-    Some(bed)
-}
-
 fn rotates(name: &str, cases: &[(&str, &str)]) {
-    let Some(bed) = boot(name, 3) else { return };
+    let Some(bed) = Bed::boot(name, 3, false) else { return };
     for (case, method) in cases {
         let program = Program::start(&bed, case, method);
         program.rotate(&bed, &["node2", "node3", "node1"]);
@@ -102,7 +92,7 @@ fn lab_the_workers_of_a_pool_move_apart_with_each_start_method() {
 
 #[test]
 fn lab_a_forkserver_does_not_leave_its_client() {
-    let Some(bed) = boot("forkserver", 2) else { return };
+    let Some(bed) = Bed::boot("forkserver", 2, false) else { return };
     let program = Program::start(&bed, "futures", "forkserver");
     let server = crate::forks::at_home(&bed, &format!("ps -o ppid= -p {}", program.workers[0])).1;
     bed.must_stay(server.trim().parse().unwrap(), "node2", "Python's forkserver");
@@ -111,7 +101,7 @@ fn lab_a_forkserver_does_not_leave_its_client() {
 
 #[test]
 fn lab_a_counter_under_a_lock_stays_exact_on_four_nodes() {
-    let Some(bed) = boot("exact", 4) else { return };
+    let Some(bed) = Bed::boot("exact", 4, false) else { return };
     for method in ["fork", "spawn"] {
         let program = Program::start(&bed, "counter", method);
         program.rotate(&bed, &["node2", "node3", "node1", "node4"]);
@@ -122,7 +112,7 @@ fn lab_a_counter_under_a_lock_stays_exact_on_four_nodes() {
 
 #[test]
 fn lab_a_wait_on_a_semaphore_ends_by_a_post_a_timeout_or_a_signal_and_a_post_follows_output() {
-    let Some(bed) = boot("semwait", 3) else { return };
+    let Some(bed) = Bed::boot("semwait", 3, false) else { return };
     for case in ["waits", "order"] {
         let program = Program::start(&bed, case, "fork");
         program.rotate(&bed, &["node2", "node1", "node3"]);
@@ -133,7 +123,7 @@ fn lab_a_wait_on_a_semaphore_ends_by_a_post_a_timeout_or_a_signal_and_a_post_fol
 
 #[test]
 fn lab_bulk_accesses_to_a_shared_array_run_at_home() {
-    let Some(bed) = boot("bulk", 2) else { return };
+    let Some(bed) = Bed::boot("bulk", 2, false) else { return };
     let program = Program::start(&bed, "bulk", "fork");
     program.rotate(&bed, &["node2"]);
     program.finish();
@@ -142,7 +132,7 @@ fn lab_bulk_accesses_to_a_shared_array_run_at_home() {
 
 #[test]
 fn lab_readers_of_shared_memory_move_apart_and_its_writers_move_together() {
-    let Some(bed) = boot("inputs", 3) else { return };
+    let Some(bed) = Bed::boot("inputs", 3, false) else { return };
     let readers = Program::start(&bed, "inputs", "spawn");
     readers.rotate(&bed, &["node2", "node3"]);
     std::thread::sleep(std::time::Duration::from_millis(300));
@@ -157,7 +147,7 @@ fn lab_readers_of_shared_memory_move_apart_and_its_writers_move_together() {
 
 #[test]
 fn lab_workers_read_shared_arrays_away_and_see_each_change() {
-    let Some(bed) = boot("arrays", 3) else { return };
+    let Some(bed) = Bed::boot("arrays", 3, false) else { return };
     for method in ["fork", "spawn"] {
         let program = Program::start(&bed, "arrays", method);
         program.rotate(&bed, &["node2", "node3"]);
@@ -172,7 +162,7 @@ fn lab_workers_read_shared_arrays_away_and_see_each_change() {
 
 #[test]
 fn lab_a_worker_that_polls_a_shared_array_sees_its_stores_in_order() {
-    let Some(bed) = boot("flags", 2) else { return };
+    let Some(bed) = Bed::boot("flags", 2, false) else { return };
     let program = Program::start(&bed, "flags", "fork");
     program.rotate(&bed, &["node2"]);
     program.assert_works_on(&bed, &["node2"]);
@@ -182,7 +172,7 @@ fn lab_a_worker_that_polls_a_shared_array_sees_its_stores_in_order() {
 
 #[test]
 fn lab_a_pool_spreads_although_its_parent_had_moved_before() {
-    let Some(bed) = boot("late", 3) else { return };
+    let Some(bed) = Bed::boot("late", 3, false) else { return };
     for method in ["fork", "spawn"] {
         let program = Program::start(&bed, "late", method);
         program.rotate(&bed, &["node2"]);
@@ -196,7 +186,7 @@ fn lab_a_pool_spreads_although_its_parent_had_moved_before() {
 
 #[test]
 fn lab_a_worker_that_moves_during_its_start_gets_the_shared_value() {
-    let Some(bed) = boot("early", 2) else { return };
+    let Some(bed) = Bed::boot("early", 2, false) else { return };
     for method in ["spawn", "forkserver"] {
         let program = Program::start(&bed, "early", method);
         program.rotate(&bed, &["node2"]);
@@ -207,7 +197,7 @@ fn lab_a_worker_that_moves_during_its_start_gets_the_shared_value() {
 
 #[test]
 fn lab_workers_and_whole_pools_leave_a_node_that_is_evicted() {
-    let Some(bed) = boot("poolevict", 2) else { return };
+    let Some(bed) = Bed::boot("poolevict", 2, false) else { return };
     let programs = [Program::start(&bed, "counter", "spawn"), Program::start(&bed, "whole", "forkserver")];
     programs.iter().for_each(|program| program.rotate(&bed, &["node2"]));
     bed.order(1, Stance::Evict);

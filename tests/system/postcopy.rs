@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
+use mosix_api::control::{Moved, Reply, Request, Stance};
 use mosix_lab::Child;
-use mosix_wire::control::{Moved, Reply, Request, Stance};
 use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, PATIENCE, eventually};
@@ -27,10 +27,6 @@ fn boot(name: &str, settings: &[&str]) -> Option<(Bed, PathBuf)> {
     let settings = [&SLOW_PAGES[..], &["timing.lease_ms=40000"], settings].concat();
     let bed = Bed::boot_shared_with(name, 3, &settings).filter(|_| steps::are_enabled())?;
     bed.throttle();
-    if !bed::criu_has("mosix-lazy") {
-        println!("skipped: CRIU lacks the patch mosix-lazy");
-        return None;
-    }
     let program = compile(&bed);
     Some((bed, program))
 }

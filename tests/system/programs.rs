@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::bed::{Bed, criu_has};
+use crate::bed::Bed;
 use crate::scenario::Scenario;
 
 fn run(bed: &Bed, arguments: &[&str]) {
@@ -11,7 +11,7 @@ fn run(bed: &Bed, arguments: &[&str]) {
 
 #[test]
 fn lab_a_program_leaves_with_the_network_after_its_first_socket() {
-    let Some(bed) = Bed::boot_for_sockets("first-socket", 2, &[]) else { return };
+    let Some(bed) = Bed::boot("first-socket", 2, false) else { return };
     run(&bed, &["first_socket"]);
 }
 
@@ -47,8 +47,8 @@ fn lab_a_script_moves_with_its_short_commands() {
 #[test]
 fn lab_an_unused_polled_ring_moves_and_works_afterwards() {
     let is_enabled = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|value| value.trim() == "0");
-    if !(is_enabled && pvm_bench::cluster::find_criu().is_ok() && criu_has("mosix-polled-ring")) {
-        return println!("skipped: needs io_uring, and a CRIU with patch 0051");
+    if !is_enabled {
+        return println!("skipped: needs io_uring");
     }
     let Some(bed) = Bed::boot("polled-ring", 3, false) else { return };
     run(&bed, &["polled_ring"]);

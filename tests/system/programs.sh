@@ -169,8 +169,7 @@ END
         refused 'cannot be saved' mosixctl park $pid
         for node in $way; do
             move $pid $node
-            # Older kernels cannot create the ring for a stub.
-            exits 1 grep 'not_rebuilt": "' <(grep -v 'cannot create its io_uring\|max_freeze_ms' "$here.said")
+            exits 1 grep 'not_rebuilt": "' <(grep -v max_freeze_ms "$here.said")
         done
         touch go
         ends

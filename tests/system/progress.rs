@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use mosix_api::control::{Explained, Reply, Request, Stance};
 use mosix_lab::Child;
-use mosix_wire::control::{Explained, Reply, Request, Stance};
 
 use crate::bed::{Bed, eventually};
 use crate::home_trees::separate;
@@ -89,7 +89,7 @@ const POLLING: [&str; 4] = [ONLY_PYTHON_LEAVES, "moving.home_network=true", "mea
 
 #[test]
 fn lab_a_process_that_only_polls_comes_home_and_stays() {
-    let Some(bed) = Bed::boot_for_sockets("polling", 2, &POLLING) else { return };
+    let Some(bed) = Bed::boot_with("polling", 2, false, &POLLING) else { return };
     bed.throttle();
     let go = bed.file("poll");
     let all = send_away(&bed, POLLS, &go);
@@ -105,7 +105,7 @@ fn lab_a_process_that_only_polls_comes_home_and_stays() {
 
 #[test]
 fn lab_a_rank_that_still_polls_at_home_gets_its_peer_back() {
-    let Some(bed) = Bed::boot_for_sockets("reunite", 3, &POLLING) else { return };
+    let Some(bed) = Bed::boot_with("reunite", 3, false, &POLLING) else { return };
     bed.throttle();
     let start = |argv: &[&str]| bed.start(bed.program("job", argv.iter().map(Into::into).collect()));
     let _busy = start(&["awk", "BEGIN { while (1) s++ }"]);

@@ -55,12 +55,12 @@ fn lab_a_remote_parent_reaps_a_child_on_another_node() {
 
 #[test]
 fn lab_a_server_can_be_started_again_when_it_is_reaped() {
-    assert_right(Bed::boot_for_sockets("rebound", 2, &[]), None, &["port_is_free", "port_bound_away_is_free", "abstract_name_is_free"]);
+    assert_right(Bed::boot("rebound", 2, false), None, &["port_is_free", "port_bound_away_is_free", "abstract_name_is_free"]);
 }
 
 #[test]
 fn lab_a_port_is_reserved_exactly_while_a_guest_listens() {
-    assert_right(Bed::boot_for_sockets("released", 2, &[]), None, &["port_is_free_while_a_connection_lasts", "port_follows_a_daemon"]);
+    assert_right(Bed::boot("released", 2, false), None, &["port_is_free_while_a_connection_lasts", "port_follows_a_daemon"]);
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn lab_a_guest_that_waits_for_the_other_end_of_a_shared_fifo_comes_home() {
 
 #[test]
 fn lab_a_guest_with_the_addresses_of_home_reaches_its_abstract_sockets() {
-    let Some(bed) = Bed::boot_for_sockets("abstract", 3, &["moving.home_network=true"]) else { return };
+    let Some(bed) = Bed::boot_with("abstract", 3, false, &["moving.home_network=true"]) else { return };
     let mut sides = start(&bed);
     assert_recalled(&bed, &mut sides, "datagram");
     assert_recalled(&bed, &mut sides, "message");
@@ -178,8 +178,9 @@ int main(void) {
 
 #[test]
 fn lab_an_exit_right_after_a_move_kills_no_relative() {
-    for criu in ["criu", crate::plain::PLAIN] {
-        let Some(bed) = crate::plain::boot("hasty", &[criu; 2], &[]) else { return };
+    for precopy in ["moving.precopy=true", "moving.precopy=false"] {
+        let Some(bed) = Bed::boot_with("hasty", 2, false, &[precopy, crate::precopy::LONG_LEASE]) else { return };
+        bed.throttle();
         let program = bed.compile("hasty", HASTY, &["-pthread"]);
         let ((stdin, orders), (answers, stdout)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let child =
@@ -187,7 +188,7 @@ fn lab_an_exit_right_after_a_move_kills_no_relative() {
         let mut shell = Side { child, orders, answers: BufReader::new(answers) };
         for _ in 0..4 {
             bed.must_move(shell.child.pid(), "node2");
-            assert_eq!(shell.run(""), "7", "{criu}");
+            assert_eq!(shell.run(""), "7", "{precopy}");
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::Exec;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 

@@ -1,26 +1,23 @@
-//! A cluster is upgraded node by node, so the previous release's programs must work with today's.
+//! A cluster is upgraded node by node, and loses no job of the previous release.
 //!
-//! `cargo xtask compat` builds that release, and runs these tests with its directory in `MOSIX_RELEASE_DIR`.
+//! `cargo xtask upgrade` builds that release, and runs these tests with its directory in `MOSIX_RELEASE_DIR`.
 
 use std::fs;
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Folders, find_beside};
-use mosix_wire::control::{Reply, Request};
 use pvm_bench::cluster::ClusterSpec;
 use tempfile::TempDir;
 
 use crate::bed::{self, Bed, eventually};
-use crate::causes::{failure, failures_with_lock};
 use crate::checkpoints::{alone, lines};
 use crate::counter::{STATUS, assert_no_gap};
 use crate::job::{End, Job};
-use crate::postcopy::{self, Writer};
 use crate::scenario::Scenario;
 use crate::victim::Victim;
-use crate::way_home::Program;
 use Version::{Current, Released};
 
 const PROGRAMS: [&str; 4] = ["mosixd", "mosix-shim", "mosix-agent", "mosixctl"];
@@ -58,11 +55,18 @@ impl Installations {
         }
     }
 
-    /// Installs today's programs on a running node, and waits until they are in charge.
+    /// Installs today's programs on a running node as the package does, and waits until they are in charge.
     fn upgrade(&self, bed: &Bed, node: usize) {
+        let run = |script: &str| {
+            let script = format!("PATH={}:$PATH; set -- upgrade\n{script}", self.mount_point.display());
+            let (status, said) = bed.node(node).output(Exec::new(["sh", "-c", &script]).throttled(false)).unwrap();
+            assert!(status.success(), "{said}");
+        };
+        run(include_str!("../../packaging/debian/preinst"));
         self.install(node, Current);
         assert_eq!(bed.ask(node, &Request::Renew).unwrap(), Reply::Done);
         self.wait_until_in_charge(bed, node);
+        run("rm -f /run/mosix-upgrade; mosixctl node wake");
     }
 
     fn wait_until_in_charge(&self, bed: &Bed, node: usize) {
@@ -72,10 +76,6 @@ impl Installations {
             if runs(bed.daemon(node), "mosixd") && runs(bed.shim(node), "mosix-shim") { Ok(()) } else { Err("it runs others".into()) }
         });
         bed.wait_for_port(node);
-        eventually("the node knows all others", || {
-            let nodes = bed.status(node).map_err(|error| error.to_string())?.nodes;
-            if nodes.iter().all(|node| ["up", "closed"].contains(&node.state.as_str())) { Ok(()) } else { Err(format!("{nodes:?}")) }
-        });
     }
 
     /// The `mosixctl` of the node that runs this command.
@@ -85,27 +85,31 @@ impl Installations {
     }
 }
 
-/// Boots one node for each of `versions`; `None` without a release.
-fn boot(name: &str, versions: &[Version], folders: Folders) -> Option<(Installations, Bed)> {
-    boot_with(name, versions, folders, &[])
+fn await_states(bed: &Bed, node: usize, expected: &[&str]) {
+    eventually("the node knows the states of all", || {
+        let nodes = bed.status(node).map_err(|error| error.to_string())?.nodes;
+        if nodes.iter().map(|node| &node.state).eq(expected) { Ok(()) } else { Err(format!("{nodes:?}")) }
+    });
 }
 
-fn boot_with(name: &str, versions: &[Version], folders: Folders, settings: &[&str]) -> Option<(Installations, Bed)> {
+/// Boots nodes with the release's programs; `None` without a release.
+fn boot(name: &str, nodes: usize, settings: &[&str]) -> Option<(Installations, Bed)> {
     let Some(release) = std::env::var_os("MOSIX_RELEASE_DIR") else {
-        println!("skipped: MOSIX_RELEASE_DIR is not set: run `cargo xtask compat`");
+        println!("skipped: MOSIX_RELEASE_DIR is not set: run `cargo xtask upgrade`");
         return None;
     };
-    let (lab, lab_dir) = bed::lab_with(name, versions.len(), folders).expect("the check of a release needs a lab");
+    let (lab, lab_dir) = bed::lab_with(name, nodes, Folders::Own).expect("the check of a release needs a lab");
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut programs = Installations { release: release.into(), dir, mount_point: PathBuf::new() };
-    for (index, (node, version)) in lab.nodes().iter().zip(versions).enumerate() {
-        programs.install(index, *version);
+    for (index, node) in lab.nodes().iter().enumerate() {
+        programs.install(index, Released);
         programs.mount_point = node.install(&programs.of(index), "programs").unwrap();
     }
     let spec = ClusterSpec { balance: false, daemon: Some(programs.mount_point.join("mosixd")), ..ClusterSpec::default() };
     let bed = Bed::boot_in(lab, lab_dir, spec, settings.iter().map(ToString::to_string).collect());
     bed.throttle();
-    (0..versions.len()).for_each(|node| programs.wait_until_in_charge(&bed, node));
+    (0..nodes).for_each(|node| programs.wait_until_in_charge(&bed, node));
+    (0..nodes).for_each(|node| await_states(&bed, node, &vec!["up"; nodes]));
     Some((programs, bed))
 }
 
@@ -172,90 +176,42 @@ impl Workload {
     }
 }
 
-/// To the other version and back, then a hop in each direction between the versions. The processes exit on the other version.
-fn move_between(name: &str, home: Version, other: Version, folders: Folders) {
-    let Some((_programs, bed)) = boot(name, &[home, other, home], folders) else { return };
-    let mut workload = Workload::start(&bed);
-    for node in ["node2", "node1", "node2", "node3", "node2"] {
-        workload.move_to(&bed, node);
-    }
-    workload.finish(&bed);
-}
-
-#[test]
-fn lab_a_released_home_works_with_a_current_holder() {
-    move_between("old-home", Released, Current, Folders::Shared);
-}
-
-#[test]
-fn lab_a_current_home_works_with_a_released_holder() {
-    move_between("new-home", Current, Released, Folders::Shared);
-}
-
-#[test]
-fn lab_a_released_home_serves_files_to_a_current_holder() {
-    move_between("old-files", Released, Current, Folders::Own);
-}
-
-#[test]
-fn lab_a_current_home_serves_files_to_a_released_holder() {
-    move_between("new-files", Current, Released, Folders::Own);
-}
-
-/// A child with 5 MiB of unread input, which delays a hop in all releases.
-const UNREAD: &str = r#"
-import termios
-pipes, size = [os.pipe() for _ in range(10)], 1 << 19
-if os.fork():
-    for source, sink in pipes: os.close(source)
-    for source, sink in pipes: os.write(sink, bytes(size))
-    sys.exit(os.wait()[1])
-for source, sink in pipes: os.close(sink)
-print(os.getpid()), step("forked")
-for source, sink in pipes:
-    fcntl.fcntl(source, fcntl.F_SETPIPE_SZ, 2 * size)
-    while struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[0] < size: time.sleep(0.01)
-step("full")
-"#;
-
-#[test]
-fn lab_transient_failures_are_recognised_across_versions() {
-    for (name, home, other) in [("old-cause", Released, Current), ("new-cause", Current, Released)] {
-        let Some((_programs, bed)) = boot(name, &[home, other, home], Folders::Own) else { return };
-        // Whether a lock can come home depends on the release.
-        let [locked, _] = failures_with_lock(&bed, "file");
-        let program = Program::start(&bed, "unread", UNREAD);
-        program.reaches("forked");
-        let child = program.said().lines().next().unwrap().parse().unwrap();
-        bed.must_move(child, "node2");
-        fs::write(bed.file("srv/job/forked"), "").unwrap();
-        program.reaches("full");
-        let failures = [locked, failure(&bed, child, "node3")];
-        assert_eq!(failures.each_ref().map(|(_, is_transient)| *is_transient), [false, true], "{failures:?}");
-    }
-}
-
 #[test]
 fn lab_nodes_are_upgraded_one_by_one_while_processes_are_away() {
-    let Some((programs, bed)) = boot("rolling", &[Released; 3], Folders::Own) else { return };
-    let mut workload = Workload::start(&bed);
-    workload.move_to(&bed, "node2");
-    programs.upgrade(&bed, 2);
-    programs.upgrade(&bed, 0);
-    workload.assert_runs_on(&bed, "node2");
-    for node in ["node3", "node1", "node2"] {
-        workload.move_to(&bed, node);
+    // The first node to be upgraded is the home of the processes, or their holder. Without rebuilds they stay in their old shim.
+    for (name, [first, second], settings) in
+        [("roll-home", [0, 1], &[][..]), ("roll-holder", [1, 0], &[]), ("roll-guests", [0, 1], &[bed::NO_REBUILD])]
+    {
+        let Some((programs, bed)) = boot(name, 2, settings) else { return };
+        let mut workload = Workload::start(&bed);
+        workload.move_to(&bed, "node2");
+        let (input, mut writer) = std::io::pipe().unwrap();
+        let mut opposite = bed.start_on(1, Exec::new(["sh", "-c", "read status; exit $status"]).stdin(input));
+        let order = Request::Migrate { pid: opposite.pid(), target: "node1".into() };
+        eventually("a process of node2 runs on node1", || match bed.ask(1, &order) {
+            Ok(Reply::Moved(_)) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        programs.upgrade(&bed, first);
+        workload.assert_runs_on(&bed, "node1");
+        await_states(&bed, first, &[0, 1].map(|node| if node == first { "up" } else { "incompatible" }));
+        let newer = Victim::start(&bed, "newer", 8);
+        bed.must_stay(newer.pid(), "node2", "protocol version");
+        programs.upgrade(&bed, second);
+        await_states(&bed, 0, &["up", "up"]);
+        bed.must_move(newer.pid(), "node2");
+        newer.assert_right();
+        newer.finish(&bed);
+        writeln!(writer, "7").unwrap();
+        assert_eq!(bed::status(&mut opposite).code(), Some(7));
+        workload.assert_runs_on(&bed, "node1");
+        workload.finish(&bed);
     }
-    // A replaced shim sends its guests home.
-    programs.upgrade(&bed, 1);
-    workload.assert_runs_on(&bed, "node1");
-    workload.move_to(&bed, "node2");
-    workload.finish(&bed);
 }
 
 #[test]
 fn lab_a_checkpoint_of_the_release_is_restored_after_an_upgrade() {
-    let Some((programs, bed)) = boot("old-saved", &[Released; 2], Folders::Own) else { return };
+    let Some((programs, bed)) = boot("old-saved", 2, &[]) else { return };
     let counts_beyond = |file: &Path, known: usize| {
         eventually("the counter advances", || if lines(file).len() > known { Ok(()) } else { Err(format!("it stays at {known}")) });
     };
@@ -284,51 +240,23 @@ fn lab_a_checkpoint_of_the_release_is_restored_after_an_upgrade() {
     }
 }
 
-/// A post-copy needs its source, its destination and the deputy, which an upgrade does not replace.
 #[test]
-fn lab_a_fast_writer_moves_whichever_party_is_older() {
-    let Some((programs, bed)) = boot_with("rel-post", &[Released, Current, Current], Folders::Shared, &postcopy::SLOW_PAGES) else {
-        return;
-    };
-    let program = postcopy::compile(&bed);
-    let writer = Writer::start(&bed, &program, "writer");
-    writer.run("write");
-    let visit = |nodes: [&str; 2]| {
-        for node in nodes {
-            println!("{}", bed.must_move(writer.pid, node).record.frozen_because);
-            writer.run("check");
-        }
-    };
-    visit(["node2", "node3"]);
-    visit(["node1", "node2"]);
-    programs.upgrade(&bed, 0);
-    visit(["node3", "node1"]);
-    writer.finish();
-    bed.assert_nothing_left();
-}
-
-#[test]
-fn lab_directories_are_taken_and_fetched_across_versions() {
-    let cases = [("old-take", [Released, Current], false), ("new-take", [Current, Released], false), ("old-taken", [Released; 2], true)];
-    for (name, versions, upgrades) in cases {
-        let Some((programs, bed)) = boot(name, &versions, Folders::Own) else { return };
-        let mosixctl = programs.mount_point.join("mosixctl");
-        let scenario = Scenario::start(&bed, name, crate::job_files::SCRIPT, &["across_releases", mosixctl.to_str().unwrap()]);
-        scenario.await_file("saved");
-        if upgrades {
-            (0..versions.len()).for_each(|node| programs.upgrade(&bed, node));
-        }
-        scenario.create("continue");
-        scenario.finish();
-    }
+fn lab_directories_that_the_release_has_taken_are_fetched_after_an_upgrade() {
+    let Some((programs, bed)) = boot("old-taken", 2, &[]) else { return };
+    let mosixctl = programs.mount_point.join("mosixctl");
+    let scenario = Scenario::start(&bed, "old-taken", crate::job_files::SCRIPT, &["across_releases", mosixctl.to_str().unwrap()]);
+    scenario.await_file("saved");
+    (0..2).for_each(|node| programs.upgrade(&bed, node));
+    scenario.create("continue");
+    scenario.finish();
 }
 
 #[test]
 fn lab_a_released_node_is_drained_and_its_job_resumes_after_an_upgrade() {
-    let Some((programs, bed)) = boot("old-drain", &[Released, Current], Folders::Own) else { return };
+    let Some((programs, bed)) = boot("old-drain", 2, &[]) else { return };
     let scenario = Scenario::start(&bed, "drain", include_str!("drains.sh"), &["across_releases"]);
     scenario.await_file("saved");
-    programs.upgrade(&bed, 0);
+    (0..2).for_each(|node| programs.upgrade(&bed, node));
     scenario.create("continue");
     scenario.finish();
 }

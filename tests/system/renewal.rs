@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use mosix_wire::control::{Reply, Request, Stance};
-use mosix_wire::events::{Event, Query, What};
+use mosix_api::control::{Reply, Request, Stance};
+use mosix_api::events::{Event, Query, What};
 
 use crate::bed::{self, Bed, eventually};
 use crate::job::{End, Job};

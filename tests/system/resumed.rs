@@ -2,8 +2,8 @@
 
 use std::os::unix::net::UnixListener;
 
+use mosix_api::checkpoint::{Checkpoint, newest};
 use mosix_sys::fail_point::FailPoint;
-use mosix_wire::checkpoint::{Checkpoint, newest};
 
 use crate::bed::{Bed, eventually};
 use crate::scenario::Scenario;

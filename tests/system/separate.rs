@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::events::Query;
+use mosix_api::control::{Reply, Request};
+use mosix_api::events::Query;
 use pvm_bench::paths;
 
 use crate::bed::{self, Bed, eventually};
@@ -85,7 +85,7 @@ fn lab_a_killed_shim_of_a_session_costs_that_session_alone() {
 
 #[test]
 fn lab_network_connections_end_with_the_shim_that_steers_them() {
-    let Some(bed) = Bed::boot_for_sockets("one-way", 2, &[]) else { return };
+    let Some(bed) = Bed::boot("one-way", 2, false) else { return };
     let [mut server, next] = [10_000, 10_001].map(|port| paths::start(bed.node(0), port).unwrap());
     let job = Job::start(&bed, "job");
     [server.pid(), job.pid()].into_iter().for_each(|pid| drop(bed.must_move(pid, "node2")));
@@ -105,7 +105,7 @@ fn lab_network_connections_end_with_the_shim_that_steers_them() {
 
 #[test]
 fn lab_network_connections_outlive_the_shim_of_their_node() {
-    let Some(bed) = Bed::boot_for_sockets("one-port", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("one-port", 3, false) else { return };
     let [server, next] = [10_000, 10_001].map(|port| paths::start(bed.node(0), port).unwrap());
     bed.must_move(server.pid(), "node2");
     let network = File::open(format!("/proc/{}/ns/net", bed.node(2).holder.unwrap().pid)).unwrap();

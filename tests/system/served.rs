@@ -103,9 +103,6 @@ fn lab_open_files_are_the_same_ones_everywhere() {
 
 #[test]
 fn lab_who_works_in_a_deleted_folder_leaves_the_next_of_its_name_alone() {
-    if !bed::criu_has("mosix-folders") {
-        return println!("skipped: no patched CRIU");
-    }
     // The destination's CRIU must find the new folder under the name of the deleted one.
     let Some(bed) = Bed::boot_shared("next", 3) else { return };
     let (dir, ready) = (bed.file("work"), bed.file("ready"));

@@ -63,7 +63,7 @@ def locked_twice(name, flags):
 
 pipe, log = os.pipe(), opened("log")
 one_way = [os.open(f"one-way{access}", os.O_CREAT | access) for access in (os.O_RDONLY, os.O_WRONLY)]
-# tmpfs has them from Linux 6.6 on.
+# tmpfs has them only with CONFIG_TMPFS_XATTR.
 try: supports_attributes = has_attributes(log) or True
 except OSError: supports_attributes = False
 if os.fork():

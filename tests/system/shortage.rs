@@ -1,13 +1,13 @@
 //! No room on a node's disk, or no descriptors for its daemon, at whatever point of a move that shows: the process runs on where it was, or has moved.
 
+use mosix_api::control::MemoryMode;
 use mosix_lab::Exec;
-use mosix_wire::control::MemoryMode;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::bed::{Bed, eventually};
 use crate::counter::Counter;
 use crate::members::ctl;
-use crate::plain;
+use crate::precopy::LONG_LEASE;
 use crate::victim::Victim;
 
 /// What there is too little of.
@@ -123,9 +123,13 @@ fn lab_a_process_too_large_for_the_state_folder_is_not_stopped_in_vain() {
 
 #[test]
 fn lab_a_daemon_that_started_with_a_full_disk_recovers() {
-    let Some(mut bed) = plain::boot("full-start", &[plain::PLAIN; 2], &[]) else { return };
+    let Some(mut bed) = Bed::boot_with("full-start", 2, false, &[LONG_LEASE]) else { return };
+    bed.throttle();
     // As after a boot: what CRIU has found out of the kernel is not there yet.
-    std::fs::remove_dir_all(bed.state_dir(1).join("plain")).unwrap();
+    std::fs::remove_file(bed.state_dir(1).join("criu.kdat")).unwrap();
+    // The file by which the shim tests the state folder for pre-copy cannot be created.
+    let obstacle = bed.state_dir(1).join("probe");
+    std::fs::create_dir(&obstacle).unwrap();
     Scarce::Disk.leave(&bed, 1, Some(0));
     bed.restart(1);
     let counter = Counter::start(&bed, "full-start");
@@ -137,6 +141,7 @@ fn lab_a_daemon_that_started_with_a_full_disk_recovers() {
         way
     };
     assert_eq!(restored(), MemoryMode::Images);
+    std::fs::remove_dir(obstacle).unwrap();
     eventually("memory is copied beforehand", || if restored() == MemoryMode::Images { Err("it is not".into()) } else { Ok(()) });
     counter.finish(&bed);
     bed.assert_nothing_left();

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::Exec;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::Bed;
 use crate::scenario::Scenario;
@@ -70,7 +70,7 @@ fn with_nftables(name: &str, function: &str) {
     if !has_nftables.is_ok_and(|status| status.success()) {
         return println!("skipped: needs root and a kernel with nftables");
     }
-    let Some(bed) = Bed::boot_for_sockets(name, 3, &[]) else { return };
+    let Some(bed) = Bed::boot(name, 3, false) else { return };
     Scenario::start(&bed, name, SCRIPT, &[function]).finish();
 }
 
@@ -98,7 +98,7 @@ fn lab_a_connection_to_a_name_service_moves_along() {
 #[test]
 fn lab_a_job_moves_whose_files_root_cannot_open() {
     if run("squash", &["root_squash"]).is_some_and(|bed| !bed.file("squash/squashed").exists()) {
-        println!("skipped: needs ID-mapped mounts of tmpfs (Linux 6.3)");
+        println!("skipped: needs ID-mapped mounts of tmpfs");
     }
 }
 
@@ -107,7 +107,7 @@ fn lab_files_in_a_btrfs_subvolume_are_cached() {
     let Some(bed) = Bed::boot("btrfs", 2, false) else { return };
     Scenario::start(&bed, "btrfs", SCRIPT, &["subvolume"]).finish();
     if !bed.file("btrfs/read").exists() {
-        println!("skipped: needs Linux 6.8 with btrfs and loop devices");
+        println!("skipped: needs btrfs and loop devices");
     }
 }
 

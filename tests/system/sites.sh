@@ -251,7 +251,6 @@ suspend() {
 
 # node3 lacks FUSE.
 subvolume() {
-    printf '6.8\n%s\n' "$(uname -r)" | sort -CV || return 0
     truncate -s 128M image
     /sbin/mkfs.btrfs -q image
     mkdir top

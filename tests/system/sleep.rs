@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mosix_api::control::Stance;
+use mosix_api::procedure::{FreezeGuests, Invocation};
 use mosix_lab::Exec;
-use mosix_wire::control::Stance;
-use mosix_wire::procedure::{FreezeGuests, Invocation};
 
 use crate::bed::{self, Bed, eventually};
 use crate::members::ctl;

@@ -96,9 +96,6 @@ fn run(scenario: &str, nodes: std::ops::Range<usize>, changes: &str) {
         return println!("skipped: no overlay file system");
     }
     let Some(bed) = Bed::boot_prepared(scenario, 3, false, diverge) else { return };
-    if !mosix_criu::Criu::at(pvm_bench::cluster::find_criu().unwrap()).is_static() {
-        return println!("skipped: an unpatched CRIU needs the libraries of its node");
-    }
     Scenario::start(&bed, scenario, SCRIPT, &[scenario]).finish();
     bed.assert_nothing_left();
 }

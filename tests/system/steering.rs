@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use mosix_api::control::{Explained, Reply, Request};
+use mosix_api::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 use mosix_lab::Child;
-use mosix_wire::control::{Explained, Reply, Request};
-use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 
 use crate::bed::{Bed, eventually};
 use crate::counter::Counter;

@@ -90,9 +90,6 @@ fn lab_a_stopped_process_is_woken_right_after_its_move() {
 #[test]
 fn lab_a_stopped_process_is_woken_during_its_move() {
     let Some(bed) = Bed::borrow("wakened") else { return };
-    if !bed::criu_has("mosix-cont") {
-        return println!("skipped: this CRIU stops once more what was woken while it dumped that");
-    }
     for delay_ms in (0..80).step_by(2) {
         let mut child = bed.start(bed.program("wakened", vec!["sleep".into(), "1000".into()]));
         let pid = child.pid();
@@ -116,9 +113,6 @@ fn lab_a_stopped_process_is_woken_during_its_move() {
 fn lab_a_sigstop_during_the_dump_stops_the_process() {
     let Some(bed) = steps::are_enabled().then(|| Bed::boot("latestop", 2, false)).flatten() else { return };
     bed.throttle();
-    if !bed::criu_has("mosix-stop") {
-        return println!("skipped: this CRIU drops a SIGSTOP that comes during a dump");
-    }
     for point in [FailPoint::Stopped, FailPoint::Dumped] {
         let mut child = bed.start(bed.script("latestop", "while :; do :; done", &[]));
         let pid = child.pid();

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use mosix_wire::control::{Reply, Request, Stance};
+use mosix_api::control::{Reply, Request, Stance};
 use nix::sys::signal::Signal;
 
 use crate::bed::{Bed, eventually};

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Child, Exec, Lab, find_beside};
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::Bed;
 

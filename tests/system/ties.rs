@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mosix_wire::control::{Health, Reply, Request};
+use mosix_api::control::{Health, Reply, Request};
 use pvm_bench::cluster::ask;
 
 use crate::bed::{Bed, eventually};

@@ -3,8 +3,6 @@
 use std::fs;
 use std::time::Duration;
 
-use mosix_lab::Exec;
-
 use crate::bed::{self, Bed};
 
 /// Sets a timer that sends SIGALRM once, waits for it, and so on; then notes how often it waited in vain, and how many signals came. Perl knows neither
@@ -64,9 +62,6 @@ open(my $out, '>', "$file.new") or die; print $out "$silent silent, $early early
 #[test]
 fn lab_a_timer_runs_out_once_whenever_its_process_moves() {
     let Some(bed) = Bed::borrow("timers") else { return };
-    if !bed::criu_has("mosix-timers") {
-        return println!("skipped: this CRIU loses timers that run out while it dumps their process");
-    }
     for kind in ["posix", "real"] {
         let file = bed.file(kind);
         let arguments = [WAITS.into(), kind.into(), ROUNDS.to_string().into(), file.clone().into()];
@@ -110,16 +105,12 @@ while (!-e "$file.stop") {
 #[test]
 fn lab_a_process_with_clocks_of_its_own_keeps_them() {
     let Some(bed) = Bed::borrow("clocks") else { return };
-    // As after a restore on another machine. The clocks change with the program, since Linux 6.3.
+    // As after a restore on another machine. The clocks change with the program.
     let file = bed.file("clock");
     let ahead_s = 1e7;
     let separate = ["unshare", "--time", "--monotonic=10000000", "--boottime=10000000", "perl", "-e", CLOCK];
     let argv = separate.into_iter().map(Into::into).chain([file.clone().into()]).collect();
     let mut child = bed.start(bed.program("clock", argv));
-    let namespace = |name: &str| bed.node(0).output(Exec::new(["readlink", &format!("/proc/{}/ns/{name}", child.pid())])).unwrap().1;
-    if namespace("time") != namespace("time_for_children") {
-        return println!("skipped: this kernel has no program in a new time namespace without a fork");
-    }
     let look = |place: &str| {
         bed::eventually("it looks at the clock", || {
             let seen = fs::read_to_string(&file).map_err(|error| error.to_string())?;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::Child;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 use crate::trees::{POOL, assert_all_on, python, wait_for};

@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::Exec;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{self, Bed, eventually};
 use crate::leaves::c_project;

@@ -1,7 +1,7 @@
 //! `top` and `ps` at home show CPU time and memory of a process that is away.
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::Child;
-use mosix_wire::control::{Reply, Request};
 
 use crate::bed::{Bed, eventually};
 use crate::forks::at_home;

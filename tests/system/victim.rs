@@ -64,7 +64,6 @@ pub(crate) struct Victim {
     pub(crate) child: Child,
     mark: String,
     file: PathBuf,
-    mib: u64,
 }
 
 impl Victim {
@@ -76,29 +75,12 @@ impl Victim {
         let child = bed.start(bed.program(mark, argv).env(FILE, &file).env(SIZE, mib.to_string()));
         let ready = file.with_extension("ready");
         eventually("the victim's memory is full", || if ready.exists() { Ok(()) } else { Err("it is not".into()) });
-        Self { child, mark: mark.into(), file, mib }
+        Self { child, mark: mark.into(), file }
     }
 
     /// At home.
     pub(crate) fn pid(&self) -> i32 {
         self.child.pid()
-    }
-
-    /// The part of its memory that is resident where it runs now.
-    pub(crate) fn resident(&self, bed: &Bed) -> Option<f64> {
-        let [pid] = bed.bodies(&self.mark)[..] else { return None };
-        self.resident_in(pid)
-    }
-
-    /// The same for a copy whose frozen original may still exist.
-    pub(crate) fn least_resident(&self, bed: &Bed) -> Option<f64> {
-        bed.bodies(&self.mark).into_iter().filter_map(|pid| self.resident_in(pid)).reduce(f64::min)
-    }
-
-    fn resident_in(&self, pid: i32) -> Option<f64> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let kib: f64 = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix(" kB")?.parse().ok()?;
-        Some(kib / 1024.0 / self.mib as f64)
     }
 
     /// No page that it has looked at was wrong.
@@ -114,13 +96,6 @@ impl Victim {
         self.assert_right();
         assert_eq!(status.code(), Some(STATUS), "{}", self.mark);
         self.assert_nowhere(bed);
-    }
-
-    /// It was killed, and its parent knows.
-    pub(crate) fn assert_gone(mut self, bed: &Bed) {
-        assert!(!bed::status(&mut self.child).success(), "{}", self.mark);
-        self.assert_nowhere(bed);
-        self.assert_right();
     }
 
     fn assert_nowhere(&self, bed: &Bed) {

@@ -92,7 +92,7 @@ fn read_all(socket: &UdpSocket) -> Result<(), String> {
 
 #[test]
 fn lab_moves_interrupt_no_wait_and_lose_no_datagram() {
-    let Some(bed) = Bed::boot_for_sockets("waits", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("waits", 3, false) else { return };
     let file = bed.file("waits");
     let argv = vec![std::env::current_exe().unwrap().into(), "--exact".into(), "waits::waits_program".into(), "--nocapture".into()];
     let mut child = bed.start(bed.program("waits", argv).env(FILE, &file));

@@ -401,7 +401,7 @@ assert [client.makefile("rb").read() for client in clients] == texts
 
 #[test]
 fn lab_connections_that_wait_to_be_accepted_come_home() {
-    let Some(bed) = Bed::boot_for_sockets("backlog", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("backlog", 3, false) else { return };
     let job = separate(&bed);
     let server = Program::start(&bed, "server", SERVER);
     server.reaches("listens");
@@ -440,7 +440,7 @@ for _ in range(300): connect()
 
 #[test]
 fn lab_a_port_accepts_connections_when_listen_returns() {
-    let Some(bed) = Bed::boot_for_sockets("listens", 3, &[]) else { return };
+    let Some(bed) = Bed::boot("listens", 3, false) else { return };
     let job = separate(&bed);
     let announcer = Program::start(&bed, "announcer", ANNOUNCER);
     announcer.reaches("ready");

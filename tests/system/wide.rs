@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use mosix_api::control::Stance;
 use mosix_lab::find_beside;
-use mosix_wire::control::Stance;
 
 use crate::bed::{self, Bed, eventually};
 use crate::members::ctl;
@@ -46,7 +46,7 @@ fn lab_a_wide_make_uses_all_nodes() {
     let mut make = bed.start(bed.program("make", argv));
     let workers = eventually("each node has a worker", || {
         let rows = ctl(&bed, 0, &["ps", "--json"])?;
-        let mut workers: Vec<mosix_wire::control::ProcessRow> = serde_json::from_str(&rows).unwrap();
+        let mut workers: Vec<mosix_api::control::ProcessRow> = serde_json::from_str(&rows).unwrap();
         workers.retain(|row| row.command.ends_with("awk") && row.state == "running");
         workers.sort_by(|a, b| a.node.cmp(&b.node));
         if workers.iter().map(|row| &row.node).eq(["node1", "node2", "node3"]) { Ok(workers) } else { Err(rows) }

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use mosix_api::control::{MemoryRow, Reply, Request};
 use mosix_lab::Lab;
-use mosix_wire::control::{MemoryRow, Reply, Request};
 use pvm_bench::cluster::find_criu;
 
 use crate::bed::{Bed, eventually};

@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use mosix_wire::control::ProcessRow;
+use mosix_api::control::ProcessRow;
 
 use crate::cluster::Cluster;
 use crate::jobs::{Jobs, Outcome};

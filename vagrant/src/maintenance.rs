@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::JobRow;
 use mosix_lab::{Child, Exec};
-use mosix_wire::jobs::JobRow;
 
 use crate::cluster::Cluster;
 use crate::jobs::{Outcome, right};

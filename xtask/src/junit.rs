@@ -1,10 +1,12 @@
 //! Counts test results in the JUnit file that nextest writes.
 //!
 //! A test that lacks something on the machine passes, but says `skipped: why`; here it counts as skipped.
-//! Only what nextest writes is understood: this is no general XML reader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use anyhow::{Context, Result};
+use roxmltree::{Document, Node};
 
 use crate::cpu_time;
 
@@ -59,39 +61,43 @@ impl Counts {
 }
 
 /// Counts the test cases in `xml`.
-pub(crate) fn count(xml: &str) -> Counts {
-    let mut counts = Counts::default();
-    for case in cases(xml) {
-        let name = || unescape(attribute(case, "name").unwrap_or_default());
-        if is_auxiliary(&name()) && !case.contains("<failure") {
+pub(crate) fn count(xml: &str) -> Result<Counts> {
+    let (report, mut counts) = (Document::parse(xml).context("cannot read nextest's report")?, Counts::default());
+    for case in report.descendants().filter(|node| node.has_tag_name("testcase")) {
+        let name = case.attribute("name").unwrap_or_default().to_owned();
+        let child = |tags: [&str; 2]| case.children().find(|node| tags.contains(&node.tag_name().name()));
+        let (failure, flaky) = (child(["failure", "error"]), child(["flakyFailure", "flakyError"]));
+        if is_auxiliary(&name) && failure.is_none() {
             continue;
         }
-        let (cpu, elapsed) = (seconds(values(case, cpu_time::PREFIX).last()), seconds(attribute(case, "time")));
-        counts.costs.insert(Cost { cpu, elapsed, name: name() });
-        for cause in values(case, RETRY_PREFIX) {
-            *counts.retries.entry(without_numbers(&unescape(cause))).or_default() += 1;
+        let output = text_in(case);
+        let (cpu, elapsed) = (seconds(values(&output, cpu_time::PREFIX).last()), seconds(case.attribute("time")));
+        counts.costs.insert(Cost { cpu, elapsed, name: name.clone() });
+        for cause in values(&output, RETRY_PREFIX) {
+            *counts.retries.entry(without_numbers(cause)).or_default() += 1;
         }
-        if let Some(complaint) = complaint(case) {
-            counts.complaints.push(format!("{}: {complaint}", name()));
-        }
-        if case.contains("<flakyFailure") || case.contains("<flakyError") {
-            counts.flaky.push(name());
+        if let Some(failure) = failure.or(flaky) {
+            counts.complaints.push(format!("{name}: {}", complaint(failure, &output)));
+            counts.flaky.extend(flaky.map(|_| name));
             counts.failed += 1;
-        } else if case.contains("<failure") || case.contains("<error") {
-            counts.failed += 1;
-        } else if let Some(why) = skip_reason(&unescape(case)) {
+        } else if let Some(why) = skip_reason(&output) {
             counts.skipped += 1;
-            counts.reasons.push(format!("{}: {why}", name()));
+            counts.reasons.push(format!("{name}: {why}"));
         } else {
             counts.passed += 1;
         }
     }
-    counts
+    Ok(counts)
+}
+
+/// All text within an element; that of each further element begins on a new line.
+fn text_in(element: Node<'_, '_>) -> String {
+    element.descendants().filter(Node::is_text).filter_map(|node| node.text()).collect::<Vec<_>>().join("\n")
 }
 
 /// The rest of each line after `prefix`.
-fn values<'a>(case: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
-    case.split(prefix).skip(1).filter_map(|rest| rest.split(['\n', '<']).next())
+fn values<'a>(output: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    output.lines().filter_map(move |line| Some(line.split_once(prefix)?.1))
 }
 
 fn seconds(text: Option<&str>) -> Duration {
@@ -111,49 +117,28 @@ fn is_auxiliary(name: &str) -> bool {
     name == "times" || name.starts_with("helper_") || name.strip_suffix("_program").is_some_and(|role| !role.contains('_'))
 }
 
-/// Each `<testcase ...>` with what is in it.
-fn cases(xml: &str) -> impl Iterator<Item = &str> {
-    xml.split("<testcase ").skip(1).map(|rest| {
-        let head = rest.split_once('>').map_or(rest, |(head, _)| head);
-        if head.ends_with('/') { head } else { rest.split("</testcase>").next().unwrap_or(rest) }
-    })
-}
-
-fn attribute<'a>(case: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = case.split_once(&format!("{name}=\""))?;
-    rest.split_once('"').map(|(value, _)| value)
-}
-
 /// The reason on the first `skipped: why` line. The test harness may have written `test name ... ` on the same line.
 fn skip_reason(text: &str) -> Option<String> {
     text.lines().find_map(|line| {
         let line = line.trim_start();
-        let line = line.strip_prefix("<system-out>").or_else(|| line.strip_prefix("<system-err>")).unwrap_or(line);
         let said = match line.strip_prefix("test ") {
             Some(harness) => harness.split_once(" ... ")?.1,
             None => line,
         };
-        let why = said.strip_prefix("skipped: ")?;
-        Some(why.split("</system-").next().unwrap_or(why).trim().to_owned())
+        Some(said.strip_prefix("skipped: ")?.trim().to_owned())
     })
 }
 
 /// With what a test panicked, or how else it ended: the whole output of a run is long, and often only its end is kept.
-fn complaint(case: &str) -> Option<String> {
+fn complaint(failure: Node<'_, '_>, output: &str) -> String {
     const LONGEST: usize = 1500;
-    let (_, failure) = case.split_once("<failure").or_else(|| case.split_once("<flakyFailure"))?;
-    let (head, text) = failure.split_once('>')?;
-    let Some((_, panic)) = text.split_once("panicked at ") else {
+    let Some((_, panic)) = output.split_once("panicked at ") else {
         // Killed: it was too slow, or crashed.
-        let ending = ["type", "message", "time"].into_iter().filter_map(|name| Some(format!("{name} {}", attribute(head, name)?)));
-        return Some(unescape(&ending.collect::<Vec<_>>().join(", "))).filter(|ending| !ending.is_empty());
+        let ending = ["type", "message", "time"].into_iter().filter_map(|name| Some(format!("{name} {}", failure.attribute(name)?)));
+        return ending.collect::<Vec<_>>().join(", ");
     };
-    let end = ["stack backtrace:", "note: run with", "</"].iter().filter_map(|mark| panic.find(mark)).min().unwrap_or(panic.len());
-    Some(unescape(panic[..end].trim_end()).chars().take(LONGEST).collect())
-}
-
-fn unescape(text: &str) -> String {
-    text.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"").replace("&apos;", "'").replace("&amp;", "&")
+    let end = ["stack backtrace:", "note: run with"].iter().filter_map(|mark| panic.find(mark)).min().unwrap_or(panic.len());
+    panic[..end].trim_end().chars().take(LONGEST).collect()
 }
 
 /// The number of tests that nextest did not run (`#[ignore]`), from its summary line
@@ -171,6 +156,10 @@ pub(crate) fn ignored(summary: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn count(cases: &str) -> Counts {
+        super::count(&format!("<testsuite>{cases}</testsuite>")).unwrap()
+    }
 
     #[test]
     fn a_test_that_passes_only_at_its_second_try_has_failed() {
@@ -226,7 +215,7 @@ ok</system-out>
 
     #[test]
     fn a_test_that_says_so_is_skipped_unless_it_failed() {
-        let counts = count(XML);
+        let counts = super::count(XML).unwrap();
         assert_eq!((counts.passed, counts.failed, counts.skipped), (2, 1, 2));
         assert_eq!(counts.reasons, ["lab_up: no <root> & no cgroups", "on_err: no BTF"]);
     }

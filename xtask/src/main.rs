@@ -1,8 +1,7 @@
-//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|compat|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
+//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|upgrade|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
 //!
 //! Every command but `setup --check` and `vm` first makes sure that the set-up is done, so a fresh checkout needs no other step.
 
-mod compat;
 mod cpu_time;
 mod dist;
 mod doctests;
@@ -10,9 +9,9 @@ mod junit;
 mod release;
 mod selection;
 mod setup;
-mod steplog;
 mod stress;
 mod test;
+mod upgrade;
 mod vm;
 mod workspace;
 
@@ -21,6 +20,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use mosix_criu_build::steplog;
 
 use selection::Selection;
 use workspace::Workspace;
@@ -56,7 +56,7 @@ enum Task {
         /// The quick tests, and one lab test for each subsystem
         #[arg(long, conflicts_with_all = ["quick", "nextest"])]
         smoke: bool,
-        /// All tests, and `compat`
+        /// All tests, and `upgrade`
         #[arg(long, conflicts_with_all = ["quick", "smoke", "nextest"])]
         full: bool,
         #[command(flatten)]
@@ -65,8 +65,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         nextest: Vec<OsString>,
     },
-    /// Check that a release's library items still exist, and that its programs work with today's
-    Compat(compat::Compat),
+    /// Upgrade a lab from a release's programs, with running and saved jobs
+    Upgrade(upgrade::Upgrade),
     /// Bring up a cluster to look around in: four workstations on this machine
     Up {
         /// Arguments of `pvm-bench up`: `--nodes 8 --speed 0.1`
@@ -149,7 +149,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Test { stress, nextest, .. } if stress.name.is_some() => test::run_stress(&workspace, &stress, &nextest),
         Task::Test { nextest, .. } if nextest.is_empty() => test::run(&workspace, Selection::Default, &[]),
         Task::Test { nextest, .. } => test::run(&workspace, Selection::All, &nextest),
-        Task::Compat(compat) => compat::run(&workspace, &compat).map(|()| ExitCode::SUCCESS),
+        Task::Upgrade(upgrade) => upgrade::run(&workspace, &upgrade).map(|()| ExitCode::SUCCESS),
         Task::Zdtm(zdtm) => release::zdtm(&workspace, &zdtm),
         Task::Suites(suites) => release::suites(&workspace, &suites),
         Task::Services(services) => release::services(&workspace, &services),

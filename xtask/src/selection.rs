@@ -21,7 +21,7 @@ const SMOKE: [(&str, &str); 13] = [
     ("forks", "forks::lab_a_job_started_away_is_at_home_with_its_number"),
     ("home's directories", "home_trees::lab_a_process_finds_its_files_on_nodes_that_have_none_of_them"),
     ("membership", "members::lab_a_third_node_joins_and_takes_a_process"),
-    ("memory", "plain::lab_a_plain_and_a_patched_criu_understand_each_other"),
+    ("memory", "precopy::lab_every_page_arrives_on_each_route"),
     ("network", "network::lab_a_server_moves_and_its_clients_notice_nothing"),
     ("pipes", "pipes::lab_every_line_comes_back_from_cat"),
     ("restarts", "renewal::lab_a_daemon_that_is_killed_costs_nothing"),

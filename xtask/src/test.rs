@@ -16,7 +16,7 @@ use crate::selection::Selection;
 use crate::setup;
 use crate::stress::{SEED_VARIABLE, Stress};
 use crate::workspace::Workspace;
-use crate::{compat, cpu_time, doctests};
+use crate::{cpu_time, doctests, upgrade};
 
 /// Exit code of nextest if no test was selected.
 const NO_TESTS: i32 = 4;
@@ -28,12 +28,12 @@ pub(crate) fn run(workspace: &Workspace, selection: Selection, arguments: &[OsSt
     Ok(report(&run_once(workspace, selection, arguments)?))
 }
 
-/// Runs all tests and `compat`, which counts as one more.
+/// Runs all tests and `upgrade`, which counts as one more.
 pub(crate) fn run_full(workspace: &Workspace) -> Result<ExitCode> {
     let mut counts = run_once(workspace, Selection::All, &[])?;
-    match compat::run(workspace, &compat::Compat::default()) {
+    match upgrade::run(workspace, &upgrade::Upgrade::default()) {
         Ok(()) => counts.passed += 1,
-        Err(error) => counts.add(Counts { failed: 1, complaints: vec![format!("compat: {error:#}")], ..Counts::default() }),
+        Err(error) => counts.add(Counts { failed: 1, complaints: vec![format!("upgrade: {error:#}")], ..Counts::default() }),
     }
     Ok(report(&counts))
 }
@@ -61,8 +61,7 @@ fn run_once(workspace: &Workspace, selection: Selection, arguments: &[OsString])
 fn prepare(workspace: &Workspace, selection: Selection) -> Result<()> {
     let scope = if selection == Selection::All { setup::Scope::Everything } else { setup::Scope::Tests };
     let Some(targets) = selection.programs() else { return setup::ensure(workspace, scope) };
-    setup::ensure_beside(workspace, scope, || workspace.build(targets))?;
-    setup::patched_program(workspace).map(drop).context("lab tests cannot run; `cargo xtask test --quick` runs the others")
+    setup::ensure_beside(workspace, scope, || workspace.build(targets))
 }
 
 pub(crate) fn cpus() -> usize {
@@ -95,7 +94,7 @@ fn run_nextest(workspace: &Workspace, selection: Selection, arguments: &[OsStrin
     let success = status.success();
     let mut counts = match fs::read_to_string(&report) {
         Ok(xml) => match selection.missing(&xml).as_slice() {
-            [] => junit::count(&xml),
+            [] => junit::count(&xml)?,
             missing => bail!("these smoke tests did not run: {}; if they were renamed, edit xtask/src/selection.rs", missing.join(", ")),
         },
         Err(_) if success => Counts::default(),
@@ -189,7 +188,7 @@ fn report(counts: &Counts) -> ExitCode {
         println!("flaky: {name} failed, and passed when it was run again: target/nextest/default/junit.xml has all that it said");
     }
     if counts.deferred > 0 {
-        println!("deferred: {} lab tests and `compat` are left to `cargo xtask test --full`", counts.deferred);
+        println!("deferred: {} lab tests and `upgrade` are left to `cargo xtask test --full`", counts.deferred);
     }
     println!("{}", summary(counts));
     if counts.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use guests::Guests;
 pub use memory::{Borrowing, Memory};
-pub use places::{CgroupRoots, persistent_dir};
+pub use places::{CgroupRoots, persistent_dir, private_criu};
 pub use sections::{
     Checkpoints, Events, Files, Jobs, Measuring, Metrics, Moving, NodeConfig, PolicyConfig, Programs, Timing, Track, Trusted, Watch,
 };
@@ -115,7 +115,7 @@ impl Config {
     /// # Errors
     /// A value is out of bounds.
     pub fn parse(text: &str, path: &Path) -> Result<Self> {
-        let parsed = toml::from_str(text).map_err(|error| anyhow::Error::msg(mosix_wire::format::toml_error(text, &error)));
+        let parsed = toml::from_str(text).map_err(|error| anyhow::Error::msg(mosix_api::format::toml_error(text, &error)));
         let mut config: Self = parsed.with_context(|| format!("in the configuration {}", path.display()))?;
         config.check().with_context(|| format!("in the configuration {}", path.display()))?;
         config.file = path.to_owned();

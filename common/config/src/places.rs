@@ -59,12 +59,16 @@ impl Config {
         roots.chain(self.node.guest_cgroups.iter().chain(&self.node.dump_cgroups).cloned()).collect()
     }
 
-    /// Path of CRIU.
+    /// Path of CRIU. [`private_criu`] precedes one beside the running program or on `PATH`, which may lack our patches.
     ///
     /// # Errors
     /// It is not installed.
     pub fn criu(&self) -> Result<PathBuf> {
-        find_program(self.programs.criu.as_deref(), "criu")
+        if let Some(configured) = &self.programs.criu {
+            return find_program(Some(configured), "criu");
+        }
+        let found = private_criu().filter(|path| path.is_file()).or_else(|| find_program(None, "criu").ok());
+        found.context("CRIU is not installed: run `mosixctl build-criu`, or set programs.criu")
     }
 
     /// Path of `mosix-agent`.
@@ -82,6 +86,17 @@ impl Config {
     pub fn shim(&self) -> Result<PathBuf> {
         find_program(self.programs.shim.as_deref(), "mosix-shim")
     }
+}
+
+/// Where `mosixctl build-criu` installs CRIU: `PREFIX/lib/mosix/criu` if the running program is in `PREFIX/bin`. That is not on `PATH`, so
+/// other programs keep the system's CRIU. `None` without `/proc`.
+pub fn private_criu() -> Option<PathBuf> {
+    private_criu_of(&std::env::current_exe().ok()?)
+}
+
+fn private_criu_of(program: &Path) -> Option<PathBuf> {
+    let dir = program.parent()?;
+    Some(dir.parent().unwrap_or(dir).join("lib/mosix/criu"))
 }
 
 /// The default directory for large data on disk: the service's, or `/var/lib/mosix`.
@@ -119,5 +134,22 @@ fn find_program(configured: Option<&Path>, name: &str) -> Result<PathBuf> {
     match beside.into_iter().chain(on_path).find(|path| path.is_file()) {
         Some(path) => Ok(path),
         None => bail!("{name} is neither beside mosixd nor on PATH: install it, or name it in [programs]"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_of_one_prefix_share_their_criu() {
+        for (program, criu) in [
+            ("/usr/local/bin/mosixctl", "/usr/local/lib/mosix/criu"),
+            ("/usr/local/bin/mosixd (deleted)", "/usr/local/lib/mosix/criu"),
+            ("/usr/bin/mosixctl", "/usr/lib/mosix/criu"),
+            ("/mosixd", "/lib/mosix/criu"),
+        ] {
+            assert_eq!(private_criu_of(Path::new(program)), Some(criu.into()), "{program}");
+        }
     }
 }

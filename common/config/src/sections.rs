@@ -347,7 +347,7 @@ pub struct Metrics {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Programs {
-    /// CRIU.
+    /// CRIU; absent: first the one of `mosixctl build-criu`.
     pub criu: Option<PathBuf>,
     /// `mosix-agent`.
     pub agent: Option<PathBuf>,

@@ -69,7 +69,7 @@ impl Lead {
     pub fn at_home(pid: i32) -> io::Result<Self> {
         let read = |pid: &str| match fs::read_to_string(format!("/proc/{pid}/timens_offsets")) {
             Ok(text) => ClockOffsets::parse(&text).ok_or_else(|| io::Error::other(format!("unknown clock offsets: {text:?}"))),
-            // Without time namespaces (before Linux 5.6, or built so) there is no such file.
+            // Without CONFIG_TIME_NS there is no such file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ClockOffsets::default()),
             Err(error) => Err(error),
         };

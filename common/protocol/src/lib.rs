@@ -8,7 +8,7 @@
 //! | [`agent`] | a shim and the agent of a guest |
 //!
 //! [`attribute`], [`named_file`], [`network`], [`placement`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
-//! `mosixctl` talks to `mosixd` by `mosix_wire::control`.
+//! `mosixctl` talks to `mosixd` by `mosix_api::control`.
 
 pub mod agent;
 pub mod attribute;
@@ -19,6 +19,7 @@ pub mod lobby;
 pub mod local;
 pub mod named_file;
 pub mod network;
+pub mod order;
 pub mod pace;
 pub mod paging;
 pub mod peer;
@@ -29,3 +30,4 @@ pub mod shared_memory;
 pub mod software;
 pub mod streams;
 pub mod subject;
+pub mod unnumbered;

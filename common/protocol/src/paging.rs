@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use mosix_wire::frame::PROTOCOL_VERSION;
 use serde::{Deserialize, Serialize};
 
 /// The [subject](mosix_wire::subject) of a pager's streams to a lender.
@@ -22,7 +23,7 @@ impl Role {
     /// The socket for its orders.
     pub fn socket(self, state_dir: &Path) -> PathBuf {
         dir(state_dir).join(match self {
-            Self::Lender => "lender".into(),
+            Self::Lender => lender(),
             Self::Pager(uid) => format!("pager-{uid}"),
         })
     }
@@ -30,14 +31,19 @@ impl Role {
     /// The roles that have a socket.
     pub fn existing(state_dir: &Path) -> Vec<Self> {
         let parse =
-            |name: &str| if name == "lender" { Some(Self::Lender) } else { name.strip_prefix("pager-")?.parse().ok().map(Self::Pager) };
+            |name: &str| if name == lender() { Some(Self::Lender) } else { name.strip_prefix("pager-")?.parse().ok().map(Self::Pager) };
         std::fs::read_dir(dir(state_dir)).into_iter().flatten().flatten().filter_map(|entry| parse(entry.file_name().to_str()?)).collect()
     }
 }
 
 /// The socket by which the node's shim passes connections to the lender.
 pub fn lender_port(state_dir: &Path) -> PathBuf {
-    dir(state_dir).join("port")
+    dir(state_dir).join(format!("port-{PROTOCOL_VERSION}"))
+}
+
+/// A lender outlives an upgrade while it has pages. It gets no new connections then, and another one starts beside it.
+fn lender() -> String {
+    format!("lender-{PROTOCOL_VERSION}")
 }
 
 fn dir(state_dir: &Path) -> PathBuf {

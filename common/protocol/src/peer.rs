@@ -3,12 +3,12 @@
 //! # Streams
 //!
 //! All streams are TLS connections on which both certificates are checked (`mosix_wire::tls`). The connecting node first sends one
-//! [`Opening`]. `mosix-shim` accepts all streams. It relays those that carry no process (`Record`, `Membership`, `Pair`, `Affinities`, `Checkpoint`) to `mosixd`,
-//! and closes them if `mosixd` does not run. Shims learn each other's capabilities in the hello (`mosix_wire::capabilities`), and
-//! `mosix_runtime::peers` has the fallbacks for older ones. A node closes a stream with an unknown opening.
+//! [`Opening`]. `mosix-shim` accepts all streams. It relays those that carry no process (`Record`, `Pair`, `Affinities`) to `mosixd`, and closes
+//! them if `mosixd` does not run. Both nodes have the same [protocol number](mosix_wire::frame::PROTOCOL_VERSION); [`crate::unnumbered`] has the
+//! streams that work without.
 //!
-//! Each guest has a shim of its own. The connecting node says before the handshake which group a stream is about ([`crate::subject`]), and the shim with the port
-//! passes the connection on. Older nodes do not say it: then that shim relays the stream (`Opening::Relayed`), or holds the offered group itself.
+//! The connecting node says before the handshake which group a stream is about ([`crate::subject`]), and the shim with the port passes the
+//! connection on to the shim of that group.
 //!
 //! The streams of a burst's jobs are parts of one such connection (`Opening::Shared`, `mosix_runtime::shared_connections`). The offer of
 //! such a job may describe it for execution at the destination ([`crate::placement`]); it then has no body stream.
@@ -22,7 +22,7 @@
 //! * *Body stream* (`Opening::Body`): the node that holds the body connects to the target. Only the source named in the offer may do so.
 //!   `mosix-transfer` describes the format. If the stream is lost, the move is aborted.
 //! * *Page streams* (`Opening::PostCopy`): before it freezes a fast writer, the source opens two more streams to the target, which answers each with a
-//!   `Result<(), String>`. Older targets first ask home (`Opening::KnowsPostCopy`).
+//!   `Result<(), String>`.
 //!   The target then sends [`PageRequest`]s, gets one frame of `mosix_pages::wire` for each, and closes the streams when it needs no more.
 //! * *Tunnel* (`Opening::Tunnel`): if the group has sockets, home connects to the node that is to hold it. Network frames follow
 //!   ([`mosix_network`]). Home reconnects after a loss. The tunnel carries nothing while the group is frozen.
@@ -43,36 +43,26 @@
 //!   copy was dropped before it ran. The answer is `true`; otherwise the stream is closed.
 //! * *File stream* (`Opening::Files`): if a guest has files that stay at home, the node that holds it, or is to hold it, connects to home.
 //!   `mosix_files::protocol` follows; the holder's shim only relays it to and from the agent. Loss of this stream counts as loss of home.
-//! * *File check* (`Opening::Sees`): before the holder of a group copies it, it asks the target whether the group's files exist there.
-//!   Older nodes do not answer.
-//!   With `Opening::SeesFor` the target looks as the offered group will, which may see folders of its home there. With `Opening::CompareFiles` it also
-//!   sends the build IDs or hashes of mapped files.
+//! * *File check* (`Opening::CompareFiles`): before the holder of a group copies it, it asks the target whether the group will find its files
+//!   there. The target also sends the build IDs or hashes of mapped files.
 //! * *Group stream with a tree comparison* (`Opening::Trees`): before the offer, home asks the target which of home's folder trees it has itself. The
 //!   target answers a [`TreeMark`] for each. Where these do not tell, home makes a file in the tree, and asks whether the target sees it
-//!   ([`AfterTrees::Files`]). Home serves the other trees by the file stream, and says so in the offer ([`AfterTrees::Offer`]). Older nodes close the stream,
-//!   and get a plain offer by another one.
+//!   ([`AfterTrees::Files`]). Home serves the other trees by the file stream, and says so in the offer ([`AfterTrees::Offer`]).
 //! * *Settings stream* (`Opening::Settings`): home connects to the holder of a guest. Both report changed settings of its processes, such as nice
-//!   value and limits ([`Settings`], [`SettingsNews`]). Older nodes close it, and either end may: then changes are applied after the next move.
+//!   value and limits ([`Settings`], [`SettingsNews`]). Either end may close it: then changes are applied after the next move.
 //! * *Open files stream* (`Opening::OpenFiles`): home connects to the holder of a guest, and names files that it had open when it left. The holder
-//!   answers with those that the guest has closed since, as `Vec<(i32, i32)>`, each time when there are some. Older nodes close it: then the stubs
-//!   keep them.
-//! * *Used files stream* (`Opening::OpenFiles` without files): for each `true` from home, the holder sends a `Vec` of [`UsedFiles`]. Older nodes
-//!   close it.
+//!   answers with those that the guest has closed since, as `Vec<(i32, i32)>`, each time when there are some.
+//! * *Used files stream* (`Opening::OpenFiles` without files): for each `true` from home, the holder sends a `Vec` of [`UsedFiles`].
 //! * *Process stream* (`Opening::Processes`): home connects to the node that is to hold a group, and reports other processes of home
 //!   ([`crate::agent::ProcessNews`]). The holder answers each report ([`ProcessReply::Taken`]); home commits the move after the first answer. The holder also
-//!   reports signals that the guest sends to these processes. Older nodes close the stream: then the guest does not see them.
+//!   reports signals that the guest sends to these processes.
 //! * *Recall* (`Opening::Recall`): the holder asks home to take a guest back that waits in a system call.
 //! * *New root* (`Opening::NeedsRoot`): the holder asks home to make an orphan the root of a guest.
 //! * *Kill stream* (`Opening::Kills`): home answers `true`. The holder then sends each [`crate::agent::kill::Kill`] of the guest, and home answers
 //!   it.
-//! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow, which older nodes do not
-//!   answer.
-//! * *Membership* (`Opening::Membership`): one question or order about the list of members, and one answer.
-//! * *Affinities* (`Opening::Affinities`): home tells a holder what users want of the place of its guests. The answer is `true`. Older nodes
-//!   do not answer.
+//! * *Load query* (`Opening::Record`): the answer is the node's load record. An [`AdvanceRequest`] may follow.
+//! * *Affinities* (`Opening::Affinities`): home tells a holder what users want of the place of its guests. The answer is `true`.
 //! * *Compatibility check* (`Opening::Pair`): finds incompatibilities between the two nodes.
-//! * *Jobs* (`Opening::Jobs`): a call of `mosixctl` about jobs, or a handover. `mosixd`'s module `jobs::peers` describes the stream.
-//! * *Checkpoint* (`Opening::Checkpoint`): home keeps a checkpoint on another node, too. `mosixd`'s module `checkpoints::copies` describes the stream.
 //!
 //! # Freezing a guest for a hop
 //!
@@ -96,7 +86,7 @@ use serde::{Deserialize, Serialize};
 pub use advance::{AdvanceAnswer, AdvanceRequest};
 pub use beside::{ImageFrame, OnBridge, PageRequest, ProcessReply, Settings, SettingsNews, Trusted, UsedFiles};
 pub use group::{Crossing, FromHolder, Offer, Part, PartSignal, Process, Share, ToHolder};
-pub use opening::{AfterTrees, FileVersion, Inlet, Notice, Opening, PartOrder, TreeMark, Whom};
+pub use opening::{AfterTrees, Digest, FileVersion, Inlet, Opening, PartOrder, TreeMark, Whom};
 
 /// Maximum message size on these streams: an agent message with its wrapping.
 pub const MAX_MESSAGE_BYTES: usize = crate::agent::MAX_MESSAGE_BYTES + 1024;

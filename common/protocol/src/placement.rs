@@ -1,5 +1,5 @@
 //! What home adds to the offer of a placed job. It is the first message after [`SharedOffer`](crate::peer::Opening::SharedOffer) has been
-//! accepted, if both nodes have [`Capability::Placements`](mosix_wire::capabilities::Capability::Placements).
+//! accepted.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,6 @@ use crate::agent::{Carried, Tree};
 
 /// How a job is to start at its destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Placement {
     /// `None`: CRIU moves the job.
     pub unstarted: Option<Unstarted>,
@@ -17,15 +16,12 @@ pub struct Placement {
     pub environment: Option<u64>,
     /// The result of a recent comparison of directories. If it is set, the offer follows without another one.
     pub trees: Option<Vec<Tree>>,
-    /// It is a message of its own, which follows if both nodes have
-    /// [`Capability::Environments`](mosix_wire::capabilities::Capability::Environments).
-    #[serde(skip)]
+    /// What it may share with other jobs.
     pub sharing: Sharing,
 }
 
 /// What a job may share with others.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Sharing {
     /// The jobs with the same key may share an environment. `None`: this one needs a file server of its own.
     pub key: Option<u64>,
@@ -35,7 +31,6 @@ pub struct Sharing {
 
 /// The body of a job that has run no instruction of its program. The destination executes it again, so no body stream follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Unstarted {
     /// The names and contents of the files in its image directory.
     pub files: Vec<(String, serde_bytes::ByteBuf)>,

@@ -31,7 +31,6 @@ impl Subject {
             | Opening::Tunnel { stamp }
             | Opening::NeverRan { stamp }
             | Opening::Processes { stamp }
-            | Opening::SeesFor { stamp, .. }
             | Opening::CompareFiles { stamp, .. }
             | Opening::Files { stamp }
             | Opening::NeedsRoot { stamp }
@@ -42,19 +41,13 @@ impl Subject {
             Opening::Settings { group }
             | Opening::OpenFiles { group, .. }
             | Opening::Kills { group }
-            | Opening::KnowsPostCopy { group }
             | Opening::OverdueRecall { group } => *group,
             Opening::Direct { to: Whom::Node { .. }, .. }
             | Opening::Record
             | Opening::Vouch { .. }
-            | Opening::Membership(_)
             | Opening::Pair
-            | Opening::Sees(_)
             | Opening::Affinities(_)
-            | Opening::Checkpoint
-            | Opening::Jobs
-            | Opening::Bandwidth
-            | Opening::Relayed { .. } => return None,
+            | Opening::Bandwidth => return None,
         };
         Some(Self::Group(group))
     }
@@ -70,7 +63,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// It is something else, perhaps of a newer version.
+/// It is something else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unknown;
 

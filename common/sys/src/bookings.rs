@@ -18,7 +18,6 @@ const MAX_SPOOL_BYTES: u64 = 16 << 20;
 
 /// A line of the spool file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Booking {
     /// When it was made, in seconds since 1970.
     pub time_s: u64,

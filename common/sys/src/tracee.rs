@@ -167,22 +167,6 @@ impl Injector {
         }
     }
 
-    /// Calls execveat(2), which ends all other threads.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
-    #[deprecated = "a stub is created without execve"]
-    pub fn exec(&mut self, args: &[u64]) -> Result<io::Result<()>, Failure> {
-        self.enter(libc::SYS_execveat, args)?;
-        // A successful call reports an event before its exit.
-        if self.next_stop()? == Stop::Syscall {
-            return Ok(self.result()?.map(drop));
-        }
-        self.next_stop()?;
-        self.base = sys::registers(self.pid).map_err(os("reading registers"))?;
-        Ok(Ok(()))
-    }
-
     /// The registers of the tracee between two calls.
     pub(crate) fn idle_registers(&self) -> user_regs_struct {
         let Exit { rip, rsp } = self.exit.unwrap_or(Exit { rip: self.at, rsp: self.base.rsp });

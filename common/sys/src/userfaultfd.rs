@@ -109,7 +109,7 @@ pub fn follow_threads(uffd: BorrowedFd<'_>) -> io::Result<()> {
     enable(uffd, FEATURES)
 }
 
-/// Sets a new userfaultfd up for taking pages out of a process: all events, `UFFDIO_POISON` and `UFFDIO_MOVE`. Needs Linux 6.8.
+/// Sets a new userfaultfd up for taking pages out of a process: all events, `UFFDIO_POISON` and `UFFDIO_MOVE`.
 pub fn follow_all(uffd: BorrowedFd<'_>) -> io::Result<()> {
     // `UFFD_FEATURE_` `EVENT_FORK`, `EVENT_REMAP`, `EVENT_REMOVE`, `EVENT_UNMAP`, `THREAD_ID`, `POISON` and `MOVE`.
     enable(uffd, 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6 | 1 << 8 | 1 << 14 | 1 << 16)
@@ -126,7 +126,7 @@ pub fn check_paging() -> io::Result<()> {
     let device = open_device().map_err(missing("cannot open /dev/userfaultfd"))?;
     // SAFETY: the request takes flags, and returns a new descriptor that nobody else knows.
     let uffd = unsafe { OwnedFd::from_raw_fd(Errno::result(libc::ioctl(device.as_raw_fd(), NEW as _, libc::O_CLOEXEC))?) };
-    follow_all(uffd.as_fd()).map_err(missing("this kernel lacks UFFDIO_MOVE (Linux 6.8)"))
+    follow_all(uffd.as_fd()).map_err(missing("cannot enable the events and UFFDIO_MOVE of a userfaultfd"))
 }
 
 fn enable(uffd: BorrowedFd<'_>, features: u64) -> io::Result<()> {
@@ -143,7 +143,7 @@ pub fn trap_shared(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::R
     register(uffd, start, length_bytes, MODES)
 }
 
-/// As [`trap_shared`], and allows [`map_read_only`]. Needs Linux 6.4.
+/// As [`trap_shared`], and allows [`map_read_only`].
 pub fn trap_shared_writes(uffd: BorrowedFd<'_>, start: u64, length_bytes: u64) -> io::Result<()> {
     // `UFFDIO_REGISTER_MODE_` `MISSING`, `WP` and `MINOR`.
     register(uffd, start, length_bytes, 1 | 1 << 1 | 1 << 2)
@@ -269,8 +269,7 @@ fn placed(result: nix::Result<i32>, done: i64, length_bytes: u64) -> io::Result<
         (Err(Errno::EAGAIN), None) => Ok(Placed::Changing),
         (Err(Errno::EEXIST), _) => Ok(Placed::There),
         (Err(Errno::ENOENT), _) => Ok(Placed::Nowhere),
-        // ENOSPC: the same in old kernels.
-        (Err(Errno::ESRCH | Errno::ENOSPC), _) => Ok(Placed::Ended),
+        (Err(Errno::ESRCH), _) => Ok(Placed::Ended),
         (Err(errno), _) => Err(errno.into()),
     }
 }

@@ -69,7 +69,6 @@ pub enum Threads {
 /// Effect on state: the process runs on as before, unless it [died](VisitError::Died) or a call of the visit had changed it.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VisitError {
     /// It died, or had done so before.
     #[error("process {pid} was {end}")]
@@ -291,7 +290,7 @@ fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool,
     }
     let rseq = interrupted_sequence(first);
     let mask = sys::blocked(first).map_err(os(pid, "reading the signal mask"))?;
-    // Kernels before 6.4 do not tell.
+    // This can fail below the floor, where `mosixctl doctor` still visits its own test processes.
     let dispatch = sys::syscall_dispatch(first).ok().flatten();
     // A frame restores neither `rseq` nor `dispatch`, and a running thread could use its place. Guests have a filter, and the server of their code
     // may be waiting for this visit.

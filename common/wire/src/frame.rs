@@ -17,8 +17,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Version of everything that goes over a connection. Both sides must have the same.
-pub const PROTOCOL_VERSION: u16 = 4;
+/// The number of all that nodes exchange about processes and load. Raise it with each change of those messages.
+pub const PROTOCOL_VERSION: u16 = 5;
+/// Stands for it on the connections about membership and saved jobs, which work between any numbers. Their messages are JSON, and only grow.
+pub const UNNUMBERED: u16 = 0;
 
 /// No frame is larger, whatever the reader would accept: 64 MiB.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -37,7 +39,6 @@ fn in_words(error: &io::Error) -> String {
 
 /// What can go wrong with a frame.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FrameError {
     /// The stream failed.
     #[error("the connection {}", in_words(.0))]
@@ -73,7 +74,7 @@ pub enum FrameError {
     #[error("the peer does not use the MOSIX protocol. Check the address and the port")]
     NotMosix,
     /// The other side speaks another version.
-    #[error("the peer uses protocol version {theirs}, and this node version {ours}. Install the same version on both nodes")]
+    #[error("the peer uses protocol version {theirs}, and this node version {ours}. Install the same release on both nodes")]
     Version {
         /// Version in its hello.
         theirs: u16,
@@ -96,20 +97,20 @@ impl From<io::Error> for FrameError {
 
 /// Sends our hello and reads the other side's.
 ///
-/// `accept` is what we tell it: false means "I do not know you", after which both sides should drop the stream.
+/// `protocol` is [`PROTOCOL_VERSION`] or [`UNNUMBERED`]. `accept` is what we tell it: false means "I do not know you", after which both sides should drop the stream.
 /// Not safe to cancel.
 ///
 /// # Errors
 /// [`FrameError::NotMosix`], [`FrameError::Version`], [`FrameError::Refused`] if the other side says so, or what the
 /// stream gives.
-pub async fn exchange_hello<S>(stream: &mut S, accept: bool) -> Result<(), FrameError>
+pub async fn exchange_hello<S>(stream: &mut S, protocol: u16, accept: bool) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut ours = [0_u8; HELLO_BYTES];
     let (magic, rest) = ours.split_at_mut(MAGIC.len());
     magic.copy_from_slice(MAGIC);
-    let [low, high] = PROTOCOL_VERSION.to_le_bytes();
+    let [low, high] = protocol.to_le_bytes();
     rest.copy_from_slice(&[low, high, u8::from(accept)]);
     stream.write_all(&ours).await?;
     stream.flush().await?;
@@ -123,7 +124,7 @@ where
         return Err(FrameError::NotMosix);
     }
     let version = u16::from_le_bytes([low, high]);
-    if version != PROTOCOL_VERSION {
+    if version != protocol {
         return Err(FrameError::Version { theirs: version, ours: PROTOCOL_VERSION });
     }
     if accepted == 1 { Ok(()) } else { Err(FrameError::Refused) }
@@ -183,6 +184,24 @@ where
         return Err(FrameError::Truncated { have_bytes, want_bytes: len_bytes });
     }
     decode(&body).map_err(|why| FrameError::Malformed { len_bytes, why })
+}
+
+/// Sends one message as JSON in a frame. Not safe to cancel.
+///
+/// # Errors
+/// As [`write_frame`].
+pub async fn write_json(writer: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<(), FrameError> {
+    let text = serde_json::to_string(message).map_err(|error| FrameError::Malformed { len_bytes: 0, why: error.to_string() })?;
+    write_frame(writer, &text).await
+}
+
+/// Reads a message of [`write_json`]. Not safe to cancel.
+///
+/// # Errors
+/// As [`read_frame`].
+pub async fn read_json<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> Result<T, FrameError> {
+    let text: String = read_frame(reader, max_bytes).await?;
+    serde_json::from_str(&text).map_err(|error| FrameError::Malformed { len_bytes: text.len(), why: error.to_string() })
 }
 
 /// Reads until `buffer` holds `want_bytes`; `Err(have)` if the stream ends before.

@@ -32,7 +32,6 @@ const REPLAY_WINDOW: u64 = 64;
 
 /// Why a datagram could not be sealed, or was dropped. Dropping changes no state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum GossipError {
     /// It does not fit.
     #[error("a payload of {len_bytes} bytes exceeds the limit of {MAX_PAYLOAD_BYTES} bytes for a datagram: send fewer records")]

@@ -8,7 +8,7 @@
 //! new node                           authority
 //!    | -- TLS 1.3, ALPN mosix-join --> |  no valid token: closed
 //!    | <-- certificate of ca.pem ----- |  wrong fingerprint: the new node leaves
-//!    | <--------- hello -------------> |  version of the protocol
+//!    | <--------- hello -------------> |  without a protocol number
 //!    | -- JoinRequest ---------------> |  token, name, address, signing request
 //!    | <-- Welcome or Refusal -------- |
 //! ```
@@ -48,7 +48,6 @@ const MAX_WELCOME_BYTES: usize = 4 << 20;
 
 /// Why a node has not joined.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// No TCP connection.
     #[error("cannot connect to {address}: {why}. Is mosixd running there, and does its firewall allow TCP and UDP port {}?", .address.port())]
@@ -134,8 +133,8 @@ impl Door {
         }
         let stream = joining.start.into_stream(Arc::new(server_config(&self.dir)?)).await;
         let mut stream = stream.map_err(|e| failed(e.into()))?;
-        frame::exchange_hello(&mut stream, true).await.map_err(failed)?;
-        let request: JoinRequest = frame::read_frame(&mut stream, MAX_REQUEST_BYTES).await.map_err(failed)?;
+        frame::exchange_hello(&mut stream, frame::UNNUMBERED, true).await.map_err(failed)?;
+        let request: JoinRequest = frame::read_json(&mut stream, MAX_REQUEST_BYTES).await.map_err(failed)?;
         let answer = self.decide(address.ip(), request).await;
         let (answer, result) = match answer {
             Ok(Ok((member, welcome))) => (Ok(welcome), Ok(member)),
@@ -143,7 +142,7 @@ impl Door {
             Err(error) => (Err(Refusal::Broken), Err(error.into())),
         };
         // Whether it arrives or not: who was admitted is a member.
-        let told = frame::write_frame(&mut stream, &answer).await;
+        let told = frame::write_json(&mut stream, &answer).await;
         let _ = stream.shutdown().await;
         if result.is_ok() { result } else { told.map_err(failed).and(result) }
     }
@@ -203,9 +202,9 @@ async fn ask(address: SocketAddr, tcp: TcpStream, token: &Token, request: &JoinR
         let is_other = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) == Some(&not_the_authority());
         if is_other { JoinError::WrongAuthority(address) } else { JoinError::Closed(address) }
     })?;
-    frame::exchange_hello(&mut stream, true).await.map_err(failed)?;
-    frame::write_frame(&mut stream, request).await.map_err(failed)?;
-    let answer: Result<Welcome, Refusal> = frame::read_frame(&mut stream, MAX_WELCOME_BYTES).await.map_err(failed)?;
+    frame::exchange_hello(&mut stream, frame::UNNUMBERED, true).await.map_err(failed)?;
+    frame::write_json(&mut stream, request).await.map_err(failed)?;
+    let answer: Result<Welcome, Refusal> = frame::read_json(&mut stream, MAX_WELCOME_BYTES).await.map_err(failed)?;
     answer.map_err(|refusal| JoinError::Refused { address, refusal })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The connecting node names the subject as a protocol (ALPN) in its first TLS message. The accepting node reads it without taking anything from
 //! the connection, and can pass the whole connection to another process, which then does the handshake. The subject is a hint by somebody who has
-//! proved nothing yet. Nodes of older versions neither send nor read it.
+//! proved nothing yet.
 
 use std::io;
 use std::time::Duration;

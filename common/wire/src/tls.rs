@@ -27,7 +27,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
-use crate::capabilities::Capabilities;
 use crate::cluster::{Identity, Members, Roster, Source, keys};
 use crate::frame::{self, FrameError};
 use crate::join::Joining;
@@ -41,10 +40,8 @@ pub(crate) type Dialer = Arc<dyn Fn(&TcpSocket) + Send + Sync>;
 
 /// The protocol (ALPN) of streams that are resumed. A client names it after the subject.
 const RESUMED: &[u8] = b"mosix-resumed";
-/// The same, and [`Capabilities`] follow the hello.
-const NEGOTIATED: &[u8] = b"mosix-negotiated";
-/// The better one first.
-const PROTOCOLS: [&[u8]; 2] = [NEGOTIATED, RESUMED];
+/// The protocol (ALPN) of connections that are [`frame::UNNUMBERED`].
+const UNNUMBERED: &[u8] = b"mosix-unnumbered";
 /// Label of the secret by which they are resumed (RFC 5705).
 const SECRET_LABEL: &[u8] = b"EXPORTER-mosix-resumed";
 /// Handshakes of one such connection: until its handshake is complete, a reset ends it.
@@ -53,7 +50,6 @@ const MAX_HANDSHAKES: usize = 3;
 /// Why there is no connection. The stream, if there was one, is closed.
 // Each message contains its cause. `r#source` keeps the cause out of the error chain, which would print it again.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TlsError {
     /// The node's own keys cannot be used.
     #[error("cannot use this node's certificate or key: {0}. Copy the node's bundle again")]
@@ -132,7 +128,9 @@ impl fmt::Display for PeerName {
 pub enum Accepted {
     /// A member.
     Member(Box<Stream>, PeerName),
-    /// A node that wants to become one.
+    /// A member, by [`Tls::connect_unnumbered`].
+    Unnumbered(Box<Stream>, PeerName),
+    /// A node that wants to become a member.
     Joining(Box<Joining>),
 }
 
@@ -244,14 +242,23 @@ impl Tls {
         self.connect_by(&self.ends().0, member, timeout).await
     }
 
-    /// The same with a [subject](crate::subject), by which the other node chooses the process that accepts.
+    /// The same whatever the member's protocol number is: see [`frame::UNNUMBERED`].
+    ///
+    /// # Errors
+    /// As [`Tls::connect`].
+    pub async fn connect_unnumbered(&self, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
+        let mut config = ClientConfig::clone(self.ends().0.config());
+        config.alpn_protocols = vec![UNNUMBERED.into()];
+        self.connect_by(&TlsConnector::from(Arc::new(config)), member, timeout).await
+    }
+
+    /// As [`Tls::connect`], with a [subject](crate::subject), by which the other node chooses the process that accepts.
     ///
     /// # Errors
     /// As [`Tls::connect`].
     pub async fn connect_about(&self, subject: &str, member: &str, timeout: Duration) -> Result<Stream, TlsError> {
         let mut config = ClientConfig::clone(self.ends().0.config());
-        config.alpn_protocols =
-            [subject.as_bytes()].into_iter().chain(self.patience.into_iter().flat_map(|_| PROTOCOLS)).map(Vec::from).collect();
+        config.alpn_protocols = [subject.as_bytes()].into_iter().chain(self.patience.map(|_| RESUMED)).map(Vec::from).collect();
         // That process does not know the sessions of others.
         config.resumption = Resumption::disabled();
         let (connector, began) = (TlsConnector::from(Arc::new(config)), Instant::now());
@@ -285,14 +292,14 @@ impl Tls {
             return Err(TlsError::Revoked(member.to_owned()));
         }
         self.resume_if_agreed(&stream, address).map_err(failed)?;
-        hello(&mut stream, member, true).await?;
+        hello(&mut stream, member, protocol_of(connector.config().alpn_protocols.iter().map(Vec::as_slice))).await?;
         Ok(stream)
     }
 
     /// `peer` is the port of the other node.
     fn resume_if_agreed(&self, stream: &Stream, peer: SocketAddr) -> io::Result<()> {
         let (transport, session) = stream.get_ref();
-        let Some(patience) = self.patience.filter(|_| session.alpn_protocol().is_some_and(|name| PROTOCOLS.contains(&name))) else {
+        let Some(patience) = self.patience.filter(|_| session.alpn_protocol() == Some(RESUMED)) else {
             return Ok(());
         };
         let (role, secret) = match stream {
@@ -312,6 +319,7 @@ impl Tls {
         let from = tcp.peer_addr().map_or_else(|_| "a peer".to_owned(), |a| a.to_string());
         match self.accept_any(tcp, timeout).await? {
             Accepted::Member(stream, peer) => Ok((*stream, peer)),
+            Accepted::Unnumbered(..) => Err(TlsError::Handshake { peer: from, source: io::Error::other("it names no protocol number") }),
             Accepted::Joining(_) => Err(TlsError::Handshake { peer: from, source: io::Error::other("the node is not a member yet") }),
         }
     }
@@ -332,10 +340,11 @@ impl Tls {
         if Joining::asks(&start) {
             return Ok(Accepted::Joining(Box::new(Joining { start, from: address })));
         }
+        let protocol = protocol_of(start.client_hello().alpn().into_iter().flatten());
         let mut config = self.ends().1.config().clone();
         if self.patience.is_some() && start.client_hello().alpn().is_some_and(|mut protocols| protocols.any(|name| name == RESUMED)) {
             let config = Arc::make_mut(&mut config);
-            config.alpn_protocols = PROTOCOLS.map(Vec::from).into();
+            config.alpn_protocols = vec![RESUMED.into()];
             // A client that names a subject resumes no TLS session.
             config.send_tls13_tickets = 0;
         }
@@ -346,14 +355,14 @@ impl Tls {
         let is_revoked = self.is_revoked(&name, &stream);
         let Some((id, port)) = self.members().get(&name).filter(|_| !is_revoked).map(|member| (member.id, member.address)) else {
             // Best effort: the peer learns why it is refused. What it answers does not matter.
-            let _ = frame::exchange_hello(&mut stream, false).await;
+            let _ = frame::exchange_hello(&mut stream, protocol, false).await;
             let _ = stream.shutdown().await;
             return Err(if is_revoked { TlsError::Revoked(name) } else { TlsError::Stranger(name) });
         };
         let peer = PeerName { name, id };
         self.resume_if_agreed(&stream, port).map_err(failed)?;
-        hello(&mut stream, &peer.name, true).await?;
-        Ok(Accepted::Member(Box::new(stream), peer))
+        hello(&mut stream, &peer.name, protocol).await?;
+        Ok(if protocol == frame::UNNUMBERED { Accepted::Unnumbered } else { Accepted::Member }(Box::new(stream), peer))
     }
 }
 
@@ -367,20 +376,13 @@ fn is_reset(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionAborted)
 }
 
-async fn hello(stream: &mut Stream, peer: &str, accept: bool) -> Result<(), TlsError> {
-    let exchange = async {
-        frame::exchange_hello(stream, accept).await?;
-        stream.get_mut().0.peer_capabilities = match stream.get_ref().1.alpn_protocol() {
-            Some(NEGOTIATED) => {
-                frame::write_frame(stream, &Capabilities::OWN).await?;
-                frame::read_frame(stream, Capabilities::MAX_BYTES).await?
-            }
-            Some(RESUMED) => Capabilities::IMPLIED,
-            _ => Capabilities::default(),
-        };
-        Ok(())
-    };
-    exchange.await.map_err(|source| match source {
+/// The number in the hello of a connection whose client has named these protocols.
+fn protocol_of<'a>(mut names: impl Iterator<Item = &'a [u8]>) -> u16 {
+    if names.any(|name| name == UNNUMBERED) { frame::UNNUMBERED } else { frame::PROTOCOL_VERSION }
+}
+
+async fn hello(stream: &mut Stream, peer: &str, protocol: u16) -> Result<(), TlsError> {
+    frame::exchange_hello(stream, protocol, true).await.map_err(|source| match source {
         // In TLS 1.3 a client hears of a refused certificate only when it first reads.
         FrameError::Io(source) => TlsError::Handshake { peer: peer.to_owned(), source },
         source => TlsError::Hello { peer: peer.to_owned(), source },

@@ -47,7 +47,7 @@ fn main() -> Result<()> {
         Some(_) => command,
     };
     clap_mangen::generate_to(mosixctl::command().mut_subcommands(with_exit_codes), &out)?;
-    let agent = Command::new("mosix-agent").version(mosix_wire::release!()).about("Holds a process of another node").long_about(AGENT);
+    let agent = Command::new("mosix-agent").version(mosix_api::release!()).about("Holds a process of another node").long_about(AGENT);
     for program in [daemon::Arguments::command(), shim::Arguments::command(), agent.disable_help_flag(true).disable_version_flag(true)] {
         Man::new(program).section("8").generate_to(&out)?;
     }

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use mosix_api::output::{self as answer, KeyReplaced, NodeRole, Roles};
+use mosix_api::procedure::ReplaceKey;
 use mosix_wire::cluster::{self, Ids};
-use mosix_wire::procedure::ReplaceKey;
-use serde_json::json;
 
 use crate::client::Client;
 use crate::format::clean;
@@ -59,8 +59,9 @@ pub(crate) fn list(dir: &Path, output: Output) -> Result<()> {
     let members = cluster::members(dir)?;
     cluster::signature_warning(dir).iter().for_each(|warning| eprintln!("mosixctl: warning: {}", clean(warning)));
     let roles: Vec<_> = members.iter().map(|member| (member.name.as_str(), members.role(&member.name))).collect();
-    let rows: Vec<_> = roles.iter().map(|(name, role)| json!({ "name": name, "sends": role.sends, "holds": role.holds })).collect();
-    output.print(&json!({ "default": members.default_role(), "nodes": rows, "weights": members.weights() }), || {
+    let shown = |role: &cluster::Role| answer::Role { sends: role.sends.to_string(), holds: role.holds.to_string() };
+    let nodes = roles.iter().map(|(name, role)| NodeRole { name: (*name).to_owned(), role: shown(role) }).collect();
+    output.print(&Roles { default: shown(members.default_role()), nodes, weights: members.weights() }, || {
         let mut table = show::table(&["NODE", "SENDS", "HOLDS"]);
         for (name, role) in roles.iter().copied().chain([("(default)", members.default_role())]) {
             table.add_row([name.to_owned(), role.sends.to_string(), role.holds.to_string()]);
@@ -78,5 +79,5 @@ pub(crate) fn rekey(key: Key, dir: impl FnOnce() -> Result<std::path::PathBuf>, 
             "the gossip key was replaced. If no daemon uses this directory, copy a new bundle to one node, from which the others fetch it\n"
         }
     };
-    output.print(&json!({ "replaced": true }), || text.to_owned())
+    output.print(&KeyReplaced { replaced: true }, || text.to_owned())
 }

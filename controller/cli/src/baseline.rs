@@ -1,7 +1,7 @@
 //! `--baseline` of `mosixctl run` and `env`: the variables that limit a program to some CPU features.
 
+use mosix_api::procedure::CommonFeatures;
 use mosix_model::{Features, baseline};
-use mosix_wire::procedure::CommonFeatures;
 
 use crate::client::Client;
 use crate::format::clean;

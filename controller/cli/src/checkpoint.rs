@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args, ValueHint};
 use jiff::SignedDuration;
-use mosix_wire::checkpoint::{Checkpoint, Intact, Plan, PlanRow, numbers};
-use mosix_wire::control::{Reply, Request};
-use serde_json::json;
+use mosix_api::checkpoint::{Checkpoint, Intact, Plan, PlanRow, numbers};
+use mosix_api::control::{Reply, Request};
+use mosix_api::output::CheckpointsEnded;
 
 use crate::client::Client;
 use crate::events::time_in_words;
@@ -93,7 +93,7 @@ fn once(client: &Client, pid: i32, dir: PathBuf, output: Output) -> Result<()> {
 fn stop(client: &Client, process: &Process, output: Output) -> Result<()> {
     let pid = process.pid;
     match process.ask(client, &Request::EndCheckpoints { pid }, |_| {})? {
-        Reply::Done => output.print(&json!({ "ended": pid }), || format!("process {pid} is no longer saved periodically\n")),
+        Reply::Done => output.print(&CheckpointsEnded { ended: pid }, || format!("process {pid} is no longer saved periodically\n")),
         other => bail!("{}", unexpected(&other)),
     }
 }
@@ -165,7 +165,7 @@ pub(crate) fn inspect(dir: &Path, output: Output) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::checkpoint::Last;
+    use mosix_api::checkpoint::Last;
 
     use super::*;
 

@@ -7,10 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request};
-use mosix_wire::jobs::{Action, Call};
-use mosix_wire::older;
-use mosix_wire::procedure::{Invocation, Procedure, Return};
+use mosix_api::control::{MAX_LINE_BYTES, Reply, Request};
+use mosix_api::jobs::{Action, Call};
+use mosix_api::procedure::{Invocation, Procedure, Return};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -43,14 +42,8 @@ pub(crate) struct Declined {
     pub(crate) refused: bool,
     /// The reason soon does not hold any more.
     pub(crate) passing: bool,
-    about_process: Option<bool>,
-}
-
-impl Declined {
-    /// Whether the failure concerns this process, not the daemon or the name of a node. Older daemons say so only in the text.
-    pub(crate) fn concerns(&self, pid: i32) -> bool {
-        self.about_process.unwrap_or_else(|| older::is_about_process(&self.message, pid))
-    }
+    /// The failure concerns the process, not the daemon or the name of a node.
+    pub(crate) about_process: bool,
 }
 
 impl std::fmt::Display for Declined {
@@ -64,8 +57,7 @@ impl std::error::Error for Declined {}
 /// Turns the daemon's refusal into a [`Declined`].
 fn accepted(reply: Reply) -> Result<Reply> {
     let Reply::Error { message, refused, passing, about_process } = reply else { return Ok(reply) };
-    let passing = passing.unwrap_or_else(|| older::is_transient(&message));
-    Err(Declined { message, refused, passing, about_process }.into())
+    Err(Declined { message, refused, passing: passing == Some(true), about_process: about_process == Some(true) }.into())
 }
 
 /// Where to ask. Nothing is opened before a request.
@@ -247,14 +239,6 @@ mod tests {
     fn unknown_fields_are_ignored() {
         let reply = read(b"{\"reply\":\"placed\",\"node\":\"a\",\"since\":3}\n".to_vec()).unwrap();
         assert_eq!(reply, Reply::Placed { node: "a".into() });
-    }
-
-    #[test]
-    fn the_text_of_an_error_counts_only_without_the_field() {
-        let concerns =
-            |message: &str, about_process| Declined { message: message.into(), refused: false, passing: false, about_process }.concerns(7);
-        assert!(concerns("process 7 was not moved", None) && !concerns("process 71 was not moved", None));
-        assert!(concerns("it has exited", Some(true)) && !concerns("process 7 was not moved", Some(false)));
     }
 
     #[test]

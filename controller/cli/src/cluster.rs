@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use mosix_api::output::{Bundled, Created, Initialized, Invitation, Joined, MemberRow, TokenRow};
 use mosix_wire::cluster;
-use serde_json::json;
 
 use crate::client::Client;
 use crate::format::count;
@@ -48,8 +48,6 @@ pub(crate) enum Command {
         dir: Option<PathBuf>,
     },
     /// Limit the users for which a node is trusted; only on the node where the cluster was created
-    ///
-    /// Upgrade all nodes first: older releases cannot read a member list with roles, weights or revoked keys.
     Role {
         #[command(flatten)]
         change: access::RoleChange,
@@ -139,17 +137,7 @@ impl TokenOptions {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let unit_s = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 24 * 3600,
-        _ => return Err("give a number and s, m, h or d, e.g. 1h".to_owned()),
-    };
-    let seconds = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_s)).filter(|seconds| *seconds > 0);
-    seconds.map(Duration::from_secs).ok_or_else(|| "the duration is zero or too long".to_owned())
+    crate::values::interval_s(text).map(Duration::from_secs)
 }
 
 fn folder(dir: Option<PathBuf>) -> Result<PathBuf> {
@@ -185,11 +173,14 @@ fn create(address: Option<IpAddr>, node: &NodeOptions, token: &TokenOptions, cli
     let started = setup.start(client);
     output.warn(&started.problems);
     let (how, problems) = (started.how, started.problems);
-    let json =
-        json!({ "name": setup.name, "address": member.address, "dir": setup.dir, "daemon": how, "problems": problems, "join": command });
-    output.print(&json, || {
+    let node = Joined { name: setup.name.clone(), address: member.address, dir: setup.dir.clone(), daemon: how.clone(), problems };
+    output.print(&Created { node, join: command.clone() }, || {
         format!("{} is the first node of a new cluster, at {}. {how}\n\n{}{command}\n", setup.name, member.address, token.heading())
     })
+}
+
+fn member_row(cluster::Member { name, id, address, also }: &cluster::Member) -> MemberRow {
+    MemberRow { name: name.clone(), id: *id, address: *address, also: also.clone() }
 }
 
 /// Does it and says so.
@@ -199,7 +190,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
         Command::Token { token, dir } => {
             let dir = folder(dir.clone())?;
             let command = join_command(&dir, own_address(&dir)?, token)?;
-            output.print(&json!({ "join": command }), || format!("{}{command}\n", token.heading()))
+            output.print(&Invitation { join: command.clone() }, || format!("{}{command}\n", token.heading()))
         }
         Command::Tokens { revoke, dir } => {
             let dir = folder(dir.clone())?;
@@ -209,7 +200,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
                 bail!("there is no token {id}: `mosixctl cluster tokens` lists them");
             }
             let tokens = cluster::tokens(&dir)?;
-            let rows: Vec<_> = tokens.iter().map(|row| json!({ "id": row.id, "uses": row.uses, "ends_s": row.ends_s })).collect();
+            let rows: Vec<_> = tokens.iter().map(|row| TokenRow { id: row.id.clone(), uses: row.uses, ends_s: row.ends_s }).collect();
             output.print(&rows, || show::tokens(&tokens))
         }
         Command::Role { change, dir } => access::set_role(&folder(dir.clone())?, change, output),
@@ -222,7 +213,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
         Command::Rekey { key, dir } => access::rekey(*key, || folder(dir.clone()), client, output),
         Command::Init { dir } => {
             cluster::init(dir)?;
-            output.print(&json!({ "dir": dir }), || {
+            output.print(&Initialized { dir: dir.clone() }, || {
                 format!("created a cluster in {0}; add its nodes with: mosixctl cluster add {0} NAME ADDRESS\n", dir.display())
             })
         }
@@ -235,7 +226,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
                     member.address.ip()
                 );
             }
-            output.print(&member, || format!("{} at {} is node {} of the cluster\n", member.name, member.address, member.id))
+            output.print(&member_row(&member), || format!("{} at {} is node {} of the cluster\n", member.name, member.address, member.id))
         }
         Command::Remove { node } => {
             let (dir, name) = match &node[..] {
@@ -248,7 +239,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
                 bail!("{name} is this node, without which no other can join or leave");
             }
             let member = cluster::remove(&dir, name)?;
-            output.print(&member, || {
+            output.print(&member_row(&member), || {
                 format!(
                     "{name} was removed. If no daemon uses {0}, run `mosixctl cluster rekey gossip --dir {0}`, and copy a new bundle to one other node, which passes the change on\n",
                     dir.display()
@@ -257,7 +248,7 @@ pub(crate) fn execute(command: &Command, client: &Client, output: Output) -> Res
         }
         Command::Bundle { dir, name, out } => {
             cluster::bundle(dir, name, out)?;
-            output.print(&json!({ "name": name, "out": out }), || {
+            output.print(&Bundled { name: name.clone(), out: out.clone() }, || {
                 format!("{} holds all that {name} needs: copy it there, and keep it secret\n", out.display())
             })
         }

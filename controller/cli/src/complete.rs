@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap_complete::CompletionCandidate;
 use clap_complete::engine::ArgValueCandidates;
-use mosix_wire::control::{Reply, Request};
+use mosix_api::control::{Reply, Request};
 
 use crate::client::Client;
 use crate::socket;
@@ -27,7 +27,7 @@ fn candidate(value: String, help: String) -> CompletionCandidate {
 
 fn names() -> Vec<CompletionCandidate> {
     let Some(Reply::Status(status)) = ask(&Request::Status) else { return Vec::new() };
-    let of = |row: mosix_wire::control::NodeRow| candidate(row.name, format!("{}, load {:.1} on {} CPUs", row.state, row.load, row.cpus));
+    let of = |row: mosix_api::control::NodeRow| candidate(row.name, format!("{}, load {:.1} on {} CPUs", row.state, row.load, row.cpus));
     status.nodes.into_iter().map(of).collect()
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_wire::control::{Check, Health, NodeRow, Reply, Request};
+use mosix_api::control::{Check, Health, NodeRow, Reply, Request};
 
 use crate::baseline::Baseline;
 use crate::client::Client;

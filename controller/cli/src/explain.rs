@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use clap::Args;
-use mosix_wire::control::{DecisionRow, Explained, MemoryRow, Reply, Request};
+use mosix_api::control::{DecisionRow, Explained, MemoryRow, Reply, Request};
 
 use crate::client::Client;
 use crate::format::{bytes, clean, milliseconds, seconds};

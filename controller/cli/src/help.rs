@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Steer balancing", &["stay", "prefer", "avoid", "together", "rules", "balance"]),
     ("Let jobs outlive a shutdown", &["handover", "park", "resume", "jobs", "logs", "attach", "wait", "kill", "fetch"]),
     ("Let processes outlive a crash", &["checkpoint", "inspect", "restore"]),
-    ("Manage this node", &["node", "guests", "doctor", "renew"]),
+    ("Manage this node", &["node", "guests", "doctor", "renew", "build-criu"]),
     ("Manage the cluster", &["cluster", "join", "leave"]),
 ];
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
+use mosix_api::output::Joined;
 use mosix_wire::cluster::Token;
 use mosix_wire::join::{Wanted, join};
-use serde_json::json;
 
 use crate::address::resolve_all;
 use crate::client::Client;
@@ -53,6 +53,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     setup.write_config()?;
     let started = setup.start(client);
     output.warn(&started.problems);
-    let json = json!({ "name": setup.name, "address": address, "dir": setup.dir, "daemon": started.how, "problems": started.problems });
-    output.print(&json, || format!("{} is a member of the cluster, at {address}. {}\n", setup.name, started.how))
+    let joined =
+        Joined { name: setup.name.clone(), address, dir: setup.dir.clone(), daemon: started.how.clone(), problems: started.problems };
+    output.print(&joined, || format!("{} is a member of the cluster, at {address}. {}\n", setup.name, started.how))
 }

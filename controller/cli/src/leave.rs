@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use mosix_wire::control::{Reply, Request, Stance};
-use serde_json::json;
+use mosix_api::control::{Reply, Request, Stance};
+use mosix_api::output::Left;
 
 use crate::client::Client;
 use crate::format::clean;
@@ -56,7 +56,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
         expect_no_jobs(client).context("this node is still a member (to stay: `mosixctl node open` and `mosixctl balance on`)")?;
     }
     client.ask(&Request::Leave { check: false })?;
-    output.print(&json!({ "left": true, "remaining": left }), || {
+    output.print(&Left { left: true, remaining: left }, || {
         "this node has left the cluster. Its daemon exits when no process needs it any more. With systemd, run: systemctl disable mosixd\n".to_owned()
     })
 }

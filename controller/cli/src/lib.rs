@@ -1,7 +1,7 @@
 //! mosixctl shows and steers the cluster: the command line of its own node's `mosixd`.
 //!
-//! Every command is one request on the daemon's control socket (see [`mosix_wire::control`]), but `cluster` and `join`, which
-//! work on a folder of keys and need no daemon, `leave`, and `run`, which starts a program and asks for its move.
+//! Every command is one request on the daemon's control socket (see [`mosix_api::control`]), but `cluster` and `join`, which
+//! work on a folder of keys and need no daemon, `build-criu`, `leave`, and `run`, which starts a program and asks for its move.
 //!
 //! Exit codes: 0 done, 1 refused or failed (one line on standard error says why), 2 wrong usage;
 //! `run` and `restore` exit as the program does.
@@ -9,6 +9,7 @@
 mod access;
 mod address;
 mod baseline;
+mod build_criu;
 mod checkpoint;
 mod client;
 mod cluster;
@@ -39,9 +40,10 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, ValueHint};
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::format;
-use mosix_wire::rules::RuleKind;
+use mosix_api::control::{Reply, Request};
+use mosix_api::format;
+use mosix_api::output::{Balance, Borrowing, Cluster, Printed, Renewed};
+use mosix_api::rules::RuleKind;
 
 use client::Client;
 pub use complete::VARIABLE as COMPLETION_VARIABLE;
@@ -63,7 +65,7 @@ Exit codes: 0 done, 1 refused or failed (standard error says why), 2 wrong usage
 `run`, `restore`, `wait` and `attach` exit with the program's status, or 128 + signal if it was killed; `run`: 126 or 127 if it cannot start.";
 
 #[derive(Debug, Parser)]
-#[command(name = "mosixctl", version = mosix_wire::release!(), about = "Show and control the MOSIX cluster from this node")]
+#[command(name = "mosixctl", version = mosix_api::release!(), about = "Show and control the MOSIX cluster from this node")]
 #[command(infer_subcommands = true, after_help = AFTER_HELP)]
 struct Arguments {
     /// Print JSON instead of text
@@ -234,6 +236,12 @@ enum Command {
     Jobs(jobs::Command),
     /// Restart the daemon with the installed program and configuration; processes keep running (root)
     Renew,
+    /// Build and install the patched CRIU, which `cargo install` does not provide
+    ///
+    /// For a mosixctl in PREFIX/bin the result is PREFIX/lib/mosix/criu, where mosixd looks first unless `programs.criu` is set. Root gets
+    /// missing build tools installed with apt-get. The build runs in $TMPDIR, else in /var/tmp. A failure or Ctrl-C leaves the installed
+    /// CRIU unchanged.
+    BuildCriu(build_criu::Options),
     /// Show the CPU time that the nodes have lent and borrowed, by user
     ///
     /// The exit code is 1 if a node does not answer.
@@ -315,6 +323,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
     let client = Client::new(socket(arguments.socket));
     match arguments.command {
         Command::Cluster(command) => cluster::execute(&command, &client, output)?,
+        Command::BuildCriu(options) => build_criu::execute(&options, output)?,
         Command::Join(options) => join::execute(&options, &client, output)?,
         Command::Leave(options) => leave::execute(&options, &client, output)?,
         Command::Events(options) => events::execute(&options, &client, output)?,
@@ -327,9 +336,7 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
         Command::Borrow { process } => {
             let pid = process.find(&client)?.local_pid()?;
             client.ask(&Request::Borrow { pid })?;
-            output.print(&serde_json::json!({ "pid": pid }), || {
-                format!("process {pid} and its children stay here, and may borrow memory\n")
-            })?;
+            output.print(&Borrowing { pid }, || format!("process {pid} and its children stay here, and may borrow memory\n"))?;
         }
         Command::Run { on, wide, baseline, command, .. } => return run::execute(client, on, wide, baseline, &command, output),
         Command::Nproc => wide::nproc(&client, output)?,
@@ -360,11 +367,11 @@ fn execute(arguments: Arguments) -> Result<ExitCode> {
                 Switch::Observe => "balancing moves nothing at this node; `mosixctl status` sums up what it would move\n",
                 Switch::Off => "automatic balancing is off at this node\n",
             };
-            order(&client, &Request::Balance { on, observe }, output, &serde_json::json!({ "balance": on }), text.to_owned())?;
+            order(&client, &Request::Balance { on, observe }, output, &Balance { balance: on }, text.to_owned())?;
         }
         Command::Renew => {
             let text = "the daemon now runs with the installed program and configuration\n".to_owned();
-            order(&client, &Request::Renew, output, &serde_json::json!({ "renewed": true }), text)?;
+            order(&client, &Request::Renew, output, &Renewed { renewed: true }, text)?;
         }
         Command::Node(options) => return node::execute(&options, &client, output),
         Command::Jobs(command) => return jobs::execute(command, &client, output),
@@ -381,7 +388,7 @@ fn migrate(client: &Client, process: &PidOrJob, target: String, output: Output) 
 }
 
 /// Gives an order that is only acknowledged.
-fn order(client: &Client, request: &Request, output: Output, json: &serde_json::Value, text: String) -> Result<()> {
+fn order(client: &Client, request: &Request, output: Output, json: &impl Printed, text: String) -> Result<()> {
     match client.ask(request)? {
         Reply::Done => output.print(json, || text),
         other => bail!("{}", unexpected(&other)),
@@ -396,9 +403,8 @@ fn query(client: &Client, request: &Request, output: Output) -> Result<()> {
     }
     match reply {
         Reply::Status(status) => {
-            // An older mosixd knows none.
-            let releases = client.invoke(None, &mosix_wire::procedure::Releases::default()).unwrap_or_default();
-            let cluster = show::Cluster { status, releases };
+            let releases = client.invoke(None, &mosix_api::procedure::Releases::default()).unwrap_or_default();
+            let cluster = Cluster { status, releases };
             output.print(&cluster, || show::status(&cluster))
         }
         Reply::Ps { processes } => output.print(&processes, || show::processes(&processes)),
@@ -458,6 +464,8 @@ mod tests {
         assert!(matches!(parse("ex 5").unwrap().command, Command::Explain(explain::Options { process: PidOrJob::Pid(5), .. })));
         assert!(matches!(parse("ev --follow").unwrap().command, Command::Events(_)));
         assert!(matches!(parse("n drain").unwrap().command, Command::Node { .. }));
+        assert!(matches!(parse("br").unwrap().command, Command::Bring));
+        assert!(matches!(parse("bu").unwrap().command, Command::BuildCriu(_)));
         assert!(parse("sta").is_err(), "status or stats");
         command().debug_assert();
     }

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use mosix_wire::control::{Request, Stance};
-use mosix_wire::drain::{self, Drained};
-use mosix_wire::format::{clean, count};
-use mosix_wire::jobs::{Action, Answer, Call, Goal, JobRow, JobState, Subject};
-use mosix_wire::procedure::Ping;
-use serde::Serialize;
+use mosix_api::control::{Request, Stance};
+use mosix_api::drain;
+use mosix_api::format::{clean, count};
+use mosix_api::jobs::{Action, Answer, Call, JobRow, JobState};
+use mosix_api::output::{DrainReport, NodeStance, Suspended};
 
 use crate::client::Client;
 use crate::complete;
@@ -66,7 +65,7 @@ enum Wanted {
 }
 
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<ExitCode> {
-    let mut drain = Drain { options, client, output, report: Report::default() };
+    let mut drain = Drain { options, client, output, report: DrainReport::default() };
     if options.all {
         ensure!(options.stance == Wanted::Drain, "--all is an option of `node drain`");
         return drain.run();
@@ -82,29 +81,19 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     if stance != Stance::Open {
         text += &crate::jobs::evict::send_away(client, options.node.as_deref(), output);
     }
-    // An older daemon cannot tell.
     let at_risk = (stance != Stance::Open).then(|| drain.survey().ok()).flatten().map(|(jobs, _)| jobs);
     if let Some(jobs) = at_risk.as_ref().filter(|jobs| !jobs.is_empty()) {
         text += &format!("a reboot would still end {}, moved or not; `mosixctl node drain --all` saves jobs\n", number(jobs, "job"));
         text.extend(jobs.iter().take(MAX_NAMED).map(|job| format!("  {}\n", title(job))));
     }
-    output.print(&serde_json::json!({ "stance": stance, "at_risk": at_risk }), || text).map(|()| ExitCode::SUCCESS)
-}
-
-#[derive(Debug, Default, Serialize)]
-struct Report {
-    /// A reboot loses no job.
-    safe: bool,
-    saved: Vec<JobRow>,
-    /// Each with the reason as its note.
-    at_risk: Vec<JobRow>,
+    output.print(&NodeStance { stance, at_risk }, || text).map(|()| ExitCode::SUCCESS)
 }
 
 struct Drain<'a> {
     options: &'a Options,
     client: &'a Client,
     output: Output,
-    report: Report,
+    report: DrainReport,
 }
 
 impl Drain<'_> {
@@ -124,12 +113,12 @@ impl Drain<'_> {
         ensure!(nix::unistd::geteuid().is_root(), "only root may suspend or wake a node");
         if self.options.stance == Wanted::Wake {
             crate::suspend::end(self.client)?;
-            return self.output.print(&serde_json::json!({ "suspended": false }), || "this node is as before `node suspend`\n".to_owned());
+            return self.output.print(&Suspended { suspended: false }, || "this node is as before `node suspend`\n".to_owned());
         }
         let mut at_risk = crate::suspend::begin(self.client, self.output)?;
         let guests = self.await_guests()?;
         if !guests.is_empty() {
-            self.client.invoke(None, &mosix_wire::procedure::FreezeGuests)?;
+            self.client.invoke(None, &mosix_api::procedure::FreezeGuests)?;
         }
         at_risk.extend(guests.iter().map(title));
         ensure!(
@@ -137,8 +126,7 @@ impl Drain<'_> {
             "sleeping would kill {}; `mosixctl node wake` opens the node again, and thaws its guests",
             at_risk.join("; ")
         );
-        self.output
-            .print(&serde_json::json!({ "suspended": true }), || "this node can sleep; afterwards run `mosixctl node wake`\n".to_owned())
+        self.output.print(&Suspended { suspended: true }, || "this node can sleep; afterwards run `mosixctl node wake`\n".to_owned())
     }
 
     /// Jobs and guests.
@@ -150,7 +138,7 @@ impl Drain<'_> {
     }
 
     fn say(&self, line: &str) -> Result<()> {
-        if self.output.is_json() { Ok(()) } else { self.output.print(&(), || clean(line) + "\n") }
+        if self.output.is_json() { Ok(()) } else { Output::print_text(&(clean(line) + "\n")) }
     }
 
     fn run(&mut self) -> Result<ExitCode> {
@@ -237,47 +225,18 @@ impl Drain<'_> {
 
     /// Returns the jobs that cannot be saved.
     fn save(&mut self, jobs: &[JobRow]) -> Result<Vec<JobRow>> {
-        let mut order = drain::Drain::default();
-        order.park = self.options.park;
-        order.dry_run = self.options.dry_run;
-        order.force = self.options.force;
+        let order = drain::Drain { park: self.options.park, dry_run: self.options.dry_run, force: self.options.force };
         if !order.dry_run {
             self.output.progress(&format!("saving {}", number(jobs, "job")));
         }
         let node = self.options.node.as_deref();
-        // The second ping tells an older daemon from one that has just restarted.
-        let has_procedures = || self.client.invoke(node, &Ping::default()).is_ok();
-        let is_older = !has_procedures() && self.survey().map(|_| !has_procedures())?;
-        let drained = if is_older { self.park_one_by_one(jobs) } else { self.client.invoke(node, &order)? };
+        let drained = self.client.invoke(node, &order)?;
         let (verb, total) = (if order.dry_run { "would be" } else { "is" }, drained.saved.len());
         for (index, (job, outcome)) in drained.saved.into_iter().enumerate() {
             self.say(&format!("[{}/{total}] {} {verb} {}", index + 1, title(&job), describe(&job, &outcome)))?;
             self.report.saved.push(outcome);
         }
         Ok(drained.at_risk)
-    }
-
-    /// For a node whose release cannot stop its jobs together.
-    fn park_one_by_one(&self, jobs: &[JobRow]) -> Drained {
-        const RISK: &str =
-            "the node's older mosixd saves one job at a time and no shells, which breaks locks, connections and loops: upgrade it";
-        let mut drained = Drained::default();
-        if jobs.iter().filter(|job| job.pid.is_some()).count() > 1 && !self.options.force {
-            drained.at_risk.extend(jobs.iter().map(|job| JobRow { note: Some(RISK.into()), ..job.clone() }));
-            return drained;
-        }
-        eprintln!("mosixctl: {RISK}");
-        for job in jobs {
-            let subject = job.job.clone().map_or(Subject::Pid(job.pid.unwrap_or(0)), Subject::Job);
-            match self
-                .call(&Call::Save { subject, goal: Goal::Park { until_boot: true }, dry_run: self.options.dry_run })
-                .and_then(remote::row)
-            {
-                Ok(outcome) => drained.saved.push((job.clone(), outcome)),
-                Err(error) => drained.at_risk.push(JobRow { note: Some(format!("{error:#}")), ..job.clone() }),
-            }
-        }
-        drained
     }
 
     /// Undoes the earlier rounds of a drain that has failed. Jobs that stay parked stay in the report.
@@ -294,7 +253,7 @@ impl Drain<'_> {
     }
 
     fn summary(&self) -> String {
-        let (Report { saved, at_risk, .. }, node) = (&self.report, self.options.node.as_deref().unwrap_or("this node"));
+        let (DrainReport { saved, at_risk, .. }, node) = (&self.report, self.options.node.as_deref().unwrap_or("this node"));
         let mut text = match (at_risk.is_empty(), self.options.dry_run) {
             (true, true) => "no obstacle was found, and nothing was changed\n".into(),
             (true, false) => format!("{node} can be rebooted without losing a job\n"),

@@ -3,8 +3,8 @@
 use std::io::{ErrorKind, Write};
 
 use anyhow::{Context, Result};
-use mosix_wire::control::Check;
-use serde::Serialize;
+use mosix_api::control::Check;
+use mosix_api::output::Printed;
 
 use crate::format::clean;
 
@@ -26,8 +26,13 @@ impl Output {
     }
 
     /// Prints `value` as JSON, or else the text that `text` makes.
-    pub(crate) fn print(self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+    pub(crate) fn print(self, value: &impl Printed, text: impl FnOnce() -> String) -> Result<()> {
         let text = if self.json { serde_json::to_string_pretty(value).context("cannot encode the answer as JSON")? + "\n" } else { text() };
+        Self::print_text(&text)
+    }
+
+    /// Prints text that has no form in JSON.
+    pub(crate) fn print_text(text: &str) -> Result<()> {
         let mut stdout = std::io::stdout().lock();
         match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
             // `mosixctl ps | head` is no failure.

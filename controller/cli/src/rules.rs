@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
-use serde_json::json;
+use mosix_api::control::{Reply, Request};
+use mosix_api::output::{Brought, Rules, RulesRemoved};
+use mosix_api::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 
 use crate::client::Client;
 use crate::format::{clean, count};
@@ -107,7 +107,7 @@ pub(crate) fn ask(client: &Client, request: &Request, output: Output) -> Result<
         Reply::Rules { rules, guests, closed } => (rules, guests, closed),
         other => bail!("{}", unexpected(&other)),
     };
-    let json = json!({ "rules": rules, "guests": guests, "closed": closed });
+    let json = Rules { rules: rules.clone(), guests: guests.clone(), closed: closed.clone() };
     output.print(&json, || match request {
         Request::SetRule(_) => list(&rules),
         Request::SetGuestTerms { .. } => terms(&guests, closed.as_deref()),
@@ -146,7 +146,7 @@ fn terms(guests: &GuestTerms, closed: Option<&str>) -> String {
 pub(crate) fn remove(client: &Client, command: Command, output: Output) -> Result<()> {
     let Command::Remove { ids, .. } = command;
     match client.ask(&Request::RemoveRules { ids: ids.clone() })? {
-        Reply::Done => output.print(&json!({ "removed": ids }), || "removed\n".to_owned()),
+        Reply::Done => output.print(&RulesRemoved { removed: ids }, || "removed\n".to_owned()),
         other => bail!("{}", unexpected(&other)),
     }
 }
@@ -157,7 +157,7 @@ pub(crate) fn bring(client: &Client, output: Output) -> Result<ExitCode> {
         Reply::Brought { pids, failed, rule } => (pids, failed, rule),
         other => bail!("{}", unexpected(&other)),
     };
-    output.print(&json!({ "pids": pids, "failed": failed, "rule": rule }), || {
+    output.print(&Brought { pids: pids.clone(), failed: failed.clone(), rule }, || {
         let stay: String = failed.iter().map(|(pid, why)| format!("process {pid} stays away: {}\n", clean(why))).collect();
         format!(
             "{} came back; `mosixctl rules remove {rule}` lets processes leave again\n{stay}",

@@ -16,13 +16,13 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::{Moved, Reply, Request};
+use mosix_api::jobs::Bytes;
+use mosix_api::output::Started;
 use mosix_keeper::launch::Start;
-use mosix_wire::control::{Moved, Reply, Request};
-use mosix_wire::jobs::Bytes;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;
-use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
@@ -99,10 +99,12 @@ pub(crate) fn detached(
     let Some(program) = command.first() else { bail!("no program to run") };
     let bytes = |text: OsString| Bytes(text.into_vec());
     let added = variables(client, is_wide, baseline, program)?.into_iter().map(|(name, value)| (name.into(), value.into()));
-    let mut start = Start::default();
-    start.environment = std::env::vars_os().chain(added).map(|(name, value)| (bytes(name), bytes(value))).collect();
-    start.dir = bytes(std::env::current_dir().context("cannot find the working directory")?.into());
-    (start.words, start.retries) = (command.iter().cloned().map(bytes).collect(), retries);
+    let start = Start {
+        environment: std::env::vars_os().chain(added).map(|(name, value)| (bytes(name), bytes(value))).collect(),
+        dir: bytes(std::env::current_dir().context("cannot find the working directory")?.into()),
+        words: command.iter().cloned().map(bytes).collect(),
+        retries,
+    };
     let row = client.invoke(None, &start)?;
     let name = clean(row.job.as_deref().unwrap_or_default());
     output.print(&row, || format!("{name}\n"))?;
@@ -171,12 +173,12 @@ fn start_move(client: Client, pid: Pid, on: Option<String>, output: Output, ende
             match place(&client, pid, on.as_deref()) {
                 Ok(Some(moved)) => note_moved(output, &moved),
                 Ok(None) => {}
-                Err(error) if !output.is_json() && concerns(&error, pid) && ends(&ended) => {}
+                Err(error) if !output.is_json() && is_about_process(&error) && ends(&ended) => {}
                 Err(error) => {
                     let message = format!("{error:#}");
                     note(
                         output,
-                        &json!({ "pid": pid.as_raw(), "moved": null, "message": message }),
+                        &Started { pid: pid.as_raw(), moved: None, message: Some(message.clone()) },
                         &format!("process {pid} runs here: {message}"),
                     );
                 }
@@ -188,8 +190,8 @@ fn start_move(client: Client, pid: Pid, on: Option<String>, output: Output, ende
 }
 
 /// Whether the reason lies in the program, not in the daemon or the wanted node.
-fn concerns(error: &anyhow::Error, pid: Pid) -> bool {
-    error.downcast_ref::<Declined>().is_some_and(|declined| declined.concerns(pid.as_raw()))
+fn is_about_process(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Declined>().is_some_and(|declined| declined.about_process)
 }
 
 /// Whether the program has ended, or does so at once.
@@ -224,13 +226,14 @@ fn place_once(client: &Client, pid: Pid, on: Option<&str>) -> Result<Option<Move
 fn note_moved(output: Output, moved: &Moved) {
     let is_read = || tcgetattr(std::io::stderr()).is_ok_and(|terminal| terminal.local_flags.contains(LocalFlags::ICANON));
     if output.is_json() || is_read() {
-        note(output, &json!({ "pid": moved.pid, "moved": moved, "message": null }), &format!("runs on {}", moved.to));
+        note(output, &Started { pid: moved.pid, moved: Some(moved.clone()), message: None }, &format!("runs on {}", moved.to));
     }
 }
 
 /// Standard output is the program's: notes go to standard error, one line each.
-fn note(output: Output, json: &serde_json::Value, text: &str) {
-    let line = if output.is_json() { format!("{json}\n") } else { format!("mosixctl: {}\n", clean(text)) };
+fn note(output: Output, started: &Started, text: &str) {
+    let line =
+        if output.is_json() { serde_json::to_string(started).unwrap_or_default() + "\n" } else { format!("mosixctl: {}\n", clean(text)) };
     // As one piece, for the program may write there, too.
     eprint!("{line}");
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use mosix_wire::control::{Check, Health, Reply, Request};
+use mosix_api::control::{Check, Health, Reply, Request};
 use serde::Deserialize;
 
 use crate::address::DEFAULT_PORT;
@@ -58,7 +58,7 @@ impl Configured {
         match std::fs::read_to_string(path) {
             Ok(text) => Ok(Some(
                 toml::from_str(&text)
-                    .map_err(|error| anyhow::anyhow!("in {}: {}", path.display(), mosix_wire::format::toml_error(&text, &error)))?,
+                    .map_err(|error| anyhow::anyhow!("in {}: {}", path.display(), mosix_api::format::toml_error(&text, &error)))?,
             )),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),

@@ -3,20 +3,12 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{CellAlignment, Table, presets};
+use mosix_api::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, Paging, ProcessRow, Stats};
+use mosix_api::metrics::{Kind, METRICS, Metric};
+use mosix_api::output::{Cluster, MetricRow};
 use mosix_wire::cluster::TokenRow;
-use mosix_wire::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, Paging, ProcessRow, Stats, Status};
-use mosix_wire::metrics::{Kind, METRICS, Metric};
 
 use crate::format::{bytes, clean, milliseconds, seconds};
-
-/// What `mosixctl status` prints.
-#[derive(serde::Serialize)]
-pub(crate) struct Cluster {
-    #[serde(flatten)]
-    pub(crate) status: Status,
-    /// By node name.
-    pub(crate) releases: std::collections::BTreeMap<String, String>,
-}
 
 /// A health line, then a table of the nodes; a star marks the one that answers.
 pub(crate) fn status(Cluster { status, releases }: &Cluster) -> String {
@@ -141,7 +133,7 @@ pub(crate) fn moved(moved: &Moved) -> String {
     )
 }
 
-fn postcopy(postcopy: &mosix_wire::control::PostCopy) -> String {
+fn postcopy(postcopy: &mosix_api::control::PostCopy) -> String {
     format!(
         "  post-copy: {} fetched in {} while it ran; {} page faults, the longest took {}\n",
         bytes(postcopy.bytes),
@@ -190,8 +182,8 @@ pub(crate) fn diagnosis(checks: &[Check]) -> String {
 }
 
 /// Names, units and meanings of what `stats` shows, for JSON.
-pub(crate) fn metric_rows() -> Vec<serde_json::Value> {
-    let row = |metric: &Metric| serde_json::json!({ "name": metric.name, "unit": metric.unit, "meaning": metric.meaning });
+pub(crate) fn metric_rows() -> Vec<MetricRow> {
+    let row = |metric: &Metric| MetricRow { name: metric.name, unit: metric.unit, meaning: metric.meaning };
     METRICS.iter().map(row).collect()
 }
 
@@ -260,6 +252,8 @@ pub(crate) fn user(uid: u32) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mosix_api::control::Status;
+
     use super::*;
 
     fn node(name: &str, age_s: Option<f64>) -> NodeRow {
@@ -345,7 +339,7 @@ ws3   unknown      -     -     -        -          -       -     -      -  -
             format!("{first}  destination ready after 20.0 ms\n  after the freeze: images complete at 12.0 ms, {last}")
         );
         record.frozen_because = "it fits".into();
-        record.rounds = vec![mosix_wire::control::Round { bytes: 4 << 20, ms: 9.0 }, mosix_wire::control::Round { bytes: 8192, ms: 1.0 }];
+        record.rounds = vec![mosix_api::control::Round { bytes: 4 << 20, ms: 9.0 }, mosix_api::control::Round { bytes: 8192, ms: 1.0 }];
         (record.precopy_ms, record.delta_ms) = (11.0, 3.0);
         let text = told(&record);
         assert!(text.contains("; memory copied in 11.0 ms while it ran (4.0 MiB, 8.0 KiB): it fits\n"), "{text}");

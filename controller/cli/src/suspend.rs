@@ -6,8 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use mosix_wire::control::{Reply, Request, Stance};
-use mosix_wire::procedure::OrderedStance;
+use mosix_api::control::{Reply, Request, Stance};
+use mosix_api::procedure::OrderedStance;
 use serde::{Deserialize, Serialize};
 
 use crate::client::Client;

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use mosix_wire::format::{clean, natural, seconds};
-use mosix_wire::users::{Loan, Usage};
-use serde::Serialize;
+use mosix_api::format::{clean, natural, seconds};
+use mosix_api::output::{UsageReport, UsageRow};
+use mosix_api::users::{Loan, Usage};
 
 use crate::client::Client;
 use crate::output::Output;
@@ -20,52 +20,34 @@ pub(crate) struct Options {
     since: u64,
 }
 
-#[derive(Debug, Serialize)]
-struct Report {
-    since_ms: u64,
-    /// By user and node.
-    rows: Vec<Row>,
-    /// By user, home and lender.
-    loans: Vec<Loan>,
-    /// Nodes that have not answered.
-    missing: Vec<String>,
-}
-
-#[derive(Debug, Default, PartialEq, Serialize)]
-struct Row {
-    uid: u32,
-    user: String,
-    node: String,
-    /// What the node has lent to the user.
-    lent_s: f64,
-    /// What the user's processes with this home have used on other nodes.
-    borrowed_s: f64,
-}
-
 pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Result<ExitCode> {
-    let mut question = Usage::default();
-    question.since_s = options.since / 1000;
+    let question = Usage { since_s: options.since / 1000 };
     let (answers, missing) = client.invoke_everywhere(&question, "the CPU time that it has lent is missing")?;
     let loans = answers.concat();
-    let report = Report { since_ms: options.since, rows: rows(&loans), loans, missing };
+    let report = UsageReport { since_ms: options.since, rows: rows(&loans), loans, missing };
     output.print(&report, || table(&report))?;
     Ok(if report.missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn rows(loans: &[Loan]) -> Vec<Row> {
+fn rows(loans: &[Loan]) -> Vec<UsageRow> {
     let mut sums = BTreeMap::<(u32, &str), (f64, f64)>::new();
     for loan in loans {
         sums.entry((loan.uid, &loan.node)).or_default().0 += loan.cpu_s;
         sums.entry((loan.uid, &loan.home)).or_default().1 += loan.cpu_s;
     }
-    let row =
-        |((uid, node), (lent_s, borrowed_s)): ((u32, &str), _)| Row { uid, user: show::user(uid), node: node.into(), lent_s, borrowed_s };
-    let mut rows: Vec<Row> = sums.into_iter().map(row).collect();
+    let row = |((uid, node), (lent_s, borrowed_s)): ((u32, &str), _)| UsageRow {
+        uid,
+        user: show::user(uid),
+        node: node.into(),
+        lent_s,
+        borrowed_s,
+    };
+    let mut rows: Vec<UsageRow> = sums.into_iter().map(row).collect();
     rows.sort_by(|one, other| (one.uid, natural(&one.node)).cmp(&(other.uid, natural(&other.node))));
     rows
 }
 
-fn table(Report { since_ms, rows, .. }: &Report) -> String {
+fn table(UsageReport { since_ms, rows, .. }: &UsageReport) -> String {
     let since = events::time_in_words(*since_ms);
     if rows.is_empty() {
         return format!("no node has lent CPU time since {since}\n");

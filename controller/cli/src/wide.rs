@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::ValueEnum;
-use mosix_wire::control::{Capacity, Reply, Request};
+use mosix_api::control::{Capacity, Reply, Request};
 
 use crate::baseline::Baseline;
 use crate::client::Client;

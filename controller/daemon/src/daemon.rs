@@ -12,7 +12,6 @@ use crate::control::homes::Homes;
 use crate::jobs::Jobs;
 use crate::lending::Lending;
 use crate::membership::Membership;
-use crate::older::OldDaemons;
 use crate::orders;
 use crate::paging::MemoryServer;
 use crate::pairs::Pairs;
@@ -26,8 +25,6 @@ use crate::usage::Usage;
 pub(crate) struct Daemon {
     pub(crate) node: Rc<Node>,
     pub(crate) recorder: Rc<Recorder>,
-    /// Daemons without shims that this one has replaced, and that still have processes.
-    pub(crate) older: Rc<OldDaemons>,
     /// They carry what has been moved.
     pub(crate) shims: Rc<Shims>,
     pub(crate) scheduler: Rc<Scheduler>,
@@ -48,10 +45,10 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     /// Puts them together. Nothing runs yet.
-    pub(crate) fn new(node: Node, older: OldDaemons, orders: Orders) -> Result<Self> {
-        let (node, older) = (Rc::new(node), Rc::new(older));
+    pub(crate) fn new(node: Node, orders: Orders) -> Result<Self> {
+        let node = Rc::new(node);
         let recorder = Rc::new(Recorder::open(&node.config));
-        let shims = Rc::new(Shims::new(node.clone(), older.clone()));
+        let shims = Rc::new(Shims::new(node.clone()));
         let scheduler = Rc::new(
             Scheduler::new(node.clone(), shims.clone(), recorder.clone(), orders)?.with_serials_in(&crate::service::folder(&node.config)),
         );
@@ -71,7 +68,6 @@ impl Daemon {
             homes: Homes::default(),
             node,
             recorder,
-            older,
             shims,
             scheduler,
         })

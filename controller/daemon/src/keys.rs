@@ -12,7 +12,6 @@ use mosix_wire::cluster::{self, ClusterError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
 use crate::jobs::Caller;
 use crate::jobs::peers::{self, Message};
@@ -78,26 +77,12 @@ async fn fetch(own: &Membership, member: &str) -> Result<()> {
     Ok(())
 }
 
-/// On the authority: makes a new gossip key if a member has been removed. That waits while another runs a release that could not fetch it.
+/// On the authority: makes a new gossip key if a member has been removed.
 pub(crate) async fn shut_out_removed(own: &Rc<Membership>) -> Result<()> {
     let dir = own.node.config.cluster_dir.clone();
     if !keys::is_gossip_key_stale(&dir) {
         return Ok(());
     }
-    let mut calls = JoinSet::new();
-    for member in own.node.identity.members().iter().filter(|member| member.name != own.node.identity.name()) {
-        let (own, name) = (own.clone(), member.name.clone());
-        calls.spawn_local(async move {
-            let mut stream = peers::open(&own.node, &name, &Message::Keys(Call::GossipKey)).await.ok()?;
-            let is_old = peers::answer::<Value>(&mut stream, &name).await.is_err() && membership::is_up(&own, &name).await;
-            is_old.then_some(name)
-        });
-    }
-    if let Some(old) = calls.join_all().await.into_iter().flatten().next() {
-        tracing::warn!("a removed member keeps the gossip key until {old} is upgraded, or until `mosixctl cluster rekey gossip`");
-        return Ok(());
-    }
-    // Another member may have been removed meanwhile, which the new key then covers too.
     in_folder(dir, keys::replace_gossip_key).await?;
     tracing::info!("the gossip key was replaced, because a member was removed");
     own.is_written();

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use mosix_api::users::Loan;
 use mosix_config::Config;
 use mosix_sys::bookings::{self, Booking};
-use mosix_wire::users::Loan;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 

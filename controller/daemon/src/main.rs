@@ -20,8 +20,7 @@
 //! | [`recorder`] | what has happened, for `mosixctl events` |
 //! | [`mosix_scheduler`] | measures, gossips and decides; [`shims`] is its [`Migrator`](mosix_scheduler::Migrator) |
 //!
-//! [`stopping`], [`renewal`], [`service`], [`orders`] and [`state_file`] are about the daemon's end, and what remains of it for the next one; [`take_over`] and [`older`] about daemons
-//! of version 0.1.0, which carry their processes themselves.
+//! [`stopping`], [`renewal`], [`service`], [`orders`] and [`state_file`] are about the daemon's end, and what remains of it for the next one.
 
 mod arguments;
 mod checkpoints;
@@ -35,7 +34,6 @@ mod lending;
 mod link;
 mod membership;
 mod metrics;
-mod older;
 mod orders;
 mod page;
 mod paging;
@@ -51,7 +49,6 @@ mod sleep;
 mod state_file;
 mod stopping;
 mod sys;
-mod take_over;
 mod usage;
 
 use std::path::PathBuf;
@@ -64,15 +61,13 @@ use arguments::Arguments;
 use clap::Parser;
 use daemon::Daemon;
 use link::Link;
+use mosix_api::events::What;
 use mosix_config::{Config, Trusted};
-use mosix_criu::{Criu, OLDEST};
+use mosix_criu::Criu;
 use mosix_scheduler::Node;
 use mosix_sys::modes;
 use mosix_wire::cluster::Identity;
-use mosix_wire::events::What;
-use older::OldDaemons;
 use stopping::Stops;
-use take_over::Older;
 use tokio::runtime::LocalOptions;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_local;
@@ -83,9 +78,6 @@ const THREADS_WAIT: Duration = Duration::from_secs(20);
 const THREADS_END: Duration = Duration::from_millis(200);
 /// For clients that are still being answered.
 const LAST_ANSWERS: Duration = Duration::from_millis(200);
-/// After a restart of the service that has failed.
-const OLDER_STAYS: &str = "the previous daemon keeps running, with its program and configuration. To try again, restart the service";
-
 fn main() -> ExitCode {
     mosix_sys::allocator::keep_memory_small();
     modes::keep_files_private();
@@ -112,14 +104,11 @@ fn load(args: &Arguments) -> Result<(Config, Identity)> {
 }
 
 fn start(args: &Arguments) -> Result<()> {
-    let (config, identity) = match load(args) {
-        // An older daemon that the service has must not be forgotten because of this.
-        Err(error) if !args.check_config && service::is_one() && matches!(take_over::take_over(false), Ok(Older::Stays)) => {
-            eprintln!("mosixd: {error:#}; {OLDER_STAYS}");
-            return Ok(());
-        }
-        loaded => loaded?,
-    };
+    if args.protocol {
+        println!("{}", mosix_wire::frame::PROTOCOL_VERSION);
+        return Ok(());
+    }
+    let (config, identity) = load(args)?;
     let filter = tracing_subscriber::EnvFilter::try_new(config.log_filter("mosixd", &["scheduler"]))
         .with_context(|| format!("log = {:?}", config.log))?;
     // A log that cannot be written must not cost more than its lines: telling that would panic.
@@ -159,9 +148,8 @@ fn check(args: &Arguments, config: &Config, identity: &Identity) -> Result<()> {
     config.agent()?;
     config.shim()?;
     let criu = Criu::at(config.criu()?);
-    let version = criu.version()?;
-    if version < OLDEST {
-        bail!("{} is version {version}; at least {OLDEST} is needed", criu.path().display());
+    if let Err(why) = criu.check_floor() {
+        eprintln!("mosixd: warning: this node exchanges no processes: {why}");
     }
     let (file, members, criu) = (args.config.display(), identity.members().len(), criu.path().display());
     println!("{file}: ok; node {} of {members} members, {criu}", config.name);
@@ -170,22 +158,12 @@ fn check(args: &Arguments, config: &Config, identity: &Identity) -> Result<()> {
 
 async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<()> {
     let client = client.map(sys::inherited).transpose().context("--client is for internal use")?;
-    let taken = if service::is_one() { take_over::take_over(true)? } else { Older::None };
-    if taken == Older::Stays {
-        tracing::warn!("{OLDER_STAYS}");
-        return Ok(());
-    }
-    let older = OldDaemons::find(&config.state_dir);
-    let orders = match taken {
-        Older::Leaves { pid } => older.orders(pid).context("the old mosixd uses another state_dir: stop it first")?,
-        // An older one may have started this one.
-        _ => older.orders(std::os::unix::process::parent_id() as i32).unwrap_or_else(|| orders::load(&config.state_dir)),
-    };
+    let orders = orders::load(&config.state_dir);
     // From now on clients wait for an answer, and no other mosixd starts.
     let control = control::bind(&config.control_socket)?;
     let incoming = services::listen(&link::socket(&config))?;
     let shims = link::find_or_start(&config, &[]).await?;
-    let daemon = Rc::new(Daemon::new(Node::new(config, identity)?, older, orders)?);
+    let daemon = Rc::new(Daemon::new(Node::new(config, identity)?, orders)?);
     services::start(&daemon, incoming).await?;
     let link = Rc::new(Link::new(daemon.clone()));
     link::keep(&link, shims).await;
@@ -194,9 +172,7 @@ async fn run(config: Config, identity: Identity, client: Option<i32>) -> Result<
     spawn_local(jobs::upkeep::run(daemon.jobs.clone()));
     daemon.sleep.wake();
     service::is_up();
-    daemon.recorder.note(What::Started { version: mosix_wire::release!().to_owned() });
-    let replaced = daemon.clone();
-    spawn_local(async move { replaced.older.watch().await });
+    daemon.recorder.note(What::Started { version: mosix_api::release!().to_owned() });
     let watched = daemon.clone();
     spawn_local(async move { watched.recorder.watch(watched.node.started, || control::view(&watched)).await });
     if let Some(address) = daemon.node.config.metrics.listen {

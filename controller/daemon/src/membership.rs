@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_policy::NodeId;
-use mosix_protocol::peer::{Notice, Opening};
-use mosix_scheduler::{Node, Scheduler, pace};
+use mosix_protocol::pace;
+use mosix_protocol::unnumbered::{self, Notice, Purpose};
+use mosix_scheduler::{Node, Scheduler};
 use mosix_wire::cluster::{self, ClusterError, MEMBERS, Members, SignedMembers, keys};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
@@ -183,11 +184,6 @@ pub(crate) async fn catch_up_with(own: &Membership, member: &str) -> Result<()> 
     }
 }
 
-/// Whether a member's daemon answers. Every release knows this question.
-pub(crate) async fn is_up(own: &Membership, member: &str) -> bool {
-    say::<bool>(own, member, Notice::IsAuthority).await.is_ok()
-}
-
 async fn take(own: &Membership, list: SignedMembers) -> Result<()> {
     if in_folder(own.node.config.cluster_dir.clone(), move |dir| cluster::accept(dir, &list)).await? {
         own.is_written();
@@ -201,13 +197,13 @@ pub(crate) async fn hear(own: &Membership, peer: &PeerName, notice: Notice, mut 
     match notice {
         Notice::News(list) => {
             take(own, list).await?;
-            frame::write_frame(&mut stream, &true).await?;
+            frame::write_json(&mut stream, &true).await?;
         }
         Notice::Since(version) => {
             let list = in_folder(dir, cluster::signed).await?;
-            frame::write_frame(&mut stream, &list.filter(|list| list.version() > version)).await?;
+            frame::write_json(&mut stream, &list.filter(|list| list.version() > version)).await?;
         }
-        Notice::IsAuthority => frame::write_frame(&mut stream, &cluster::holds_authority(&dir)).await?,
+        Notice::IsAuthority => frame::write_json(&mut stream, &cluster::holds_authority(&dir)).await?,
         Notice::Leave => {
             let holds = cluster::holds_authority(&dir);
             if holds {
@@ -215,7 +211,7 @@ pub(crate) async fn hear(own: &Membership, peer: &PeerName, notice: Notice, mut 
                 in_folder(dir, move |dir| cluster::remove(dir, &name)).await?;
                 own.is_written();
             }
-            frame::write_frame(&mut stream, &holds).await?;
+            frame::write_json(&mut stream, &holds).await?;
         }
     }
     Ok(stream.shutdown().await?)
@@ -268,12 +264,11 @@ pub(crate) async fn leave(own: &Rc<Membership>) -> Result<()> {
 
 async fn say<T: DeserializeOwned>(own: &Membership, member: &str, notice: Notice) -> Result<T> {
     let limit = own.node.config.connect_timeout();
-    let mut stream = own.node.tls.connect(member, limit).await?;
     let asking = async {
-        frame::write_frame(&mut stream, &Opening::Membership(Box::new(notice))).await?;
-        frame::read_frame(&mut stream, MAX_ANSWER_BYTES).await
+        let mut stream = unnumbered::open(&own.node.tls, member, limit, &Purpose::Membership(Box::new(notice))).await?;
+        anyhow::Ok(frame::read_json(&mut stream, MAX_ANSWER_BYTES).await?)
     };
-    Ok(tokio::time::timeout(limit, asking).await.with_context(|| format!("{member} does not answer"))??)
+    tokio::time::timeout(2 * limit, asking).await.with_context(|| format!("{member} does not answer"))?
 }
 
 /// The cluster folder is read and written by a helper thread: the disk may be slow.

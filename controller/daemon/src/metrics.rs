@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use mosix_wire::control::Stats;
-use mosix_wire::metrics::{Kind, METRICS};
+use mosix_api::control::Stats;
+use mosix_api::metrics::{Kind, METRICS};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
 use prometheus_client::metrics::counter::ConstCounter;

@@ -36,10 +36,9 @@ pub(crate) async fn pass(from: &mut (impl AsyncRead + Unpin), to: &mut (impl Asy
 }
 
 pub(crate) async fn say(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
-    Ok(frame::write_frame(stream, &serde_json::to_string(message)?).await?)
+    Ok(frame::write_json(stream, message).await?)
 }
 
 pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> Result<T> {
-    let text: String = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
-    Ok(serde_json::from_str(&text)?)
+    Ok(frame::read_json(stream, MAX_MESSAGE_BYTES).await?)
 }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::Reply;
 use mosix_config::Config;
-use mosix_wire::control::Reply;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;

@@ -20,7 +20,7 @@ pub(crate) fn folder(config: &Config) -> PathBuf {
     first.unwrap_or(&config.state_dir).to_owned()
 }
 
-/// The service is up, and this process is its main one: an older daemon may have named itself.
+/// The service is up, and this process is its main one.
 pub(crate) fn is_up() {
     tell(&[NotifyState::MainPid(std::process::id()), NotifyState::Ready]);
 }

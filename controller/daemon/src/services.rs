@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use mosix_policy::NodeId;
 use mosix_protocol::local::Introduction;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
+use mosix_protocol::unnumbered::{MAX_PURPOSE_BYTES, Purpose};
 use mosix_scheduler::{advance, balance, bursts, gossip, measure, speed, trips, writes};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
@@ -25,7 +26,7 @@ use crate::{checkpoints, control, http, membership, metrics, pairs, rules};
 /// # Errors
 /// The port is somebody else's, or the node is no member.
 pub(crate) async fn start(daemon: &Rc<Daemon>, incoming: UnixListener) -> Result<()> {
-    daemon.scheduler.set_release(mosix_wire::release!());
+    daemon.scheduler.set_release(mosix_api::release!());
     let socket = Rc::new(gossip::bind(&daemon.scheduler).await?);
     let mode = measure::mode(&daemon.node.config.measuring);
     let mut probe = spawn_blocking(move || mosix_probe::open_with(mode)).await?;
@@ -111,14 +112,23 @@ async fn answer(daemon: Rc<Daemon>, incoming: UnixListener) {
 }
 
 async fn answer_one(daemon: &Rc<Daemon>, mut stream: UnixStream) -> Result<()> {
-    let Introduction { name, id, opening } = frame::read_frame(&mut stream, MAX_MESSAGE_BYTES + 1024).await?;
+    let Introduction { name, id, protocol } = frame::read_json(&mut stream, MAX_MESSAGE_BYTES).await?;
     let peer = PeerName { name, id };
-    match opening {
+    match protocol {
+        frame::PROTOCOL_VERSION => answer_numbered(daemon, &peer, stream).await,
+        frame::UNNUMBERED => match frame::read_json(&mut stream, MAX_PURPOSE_BYTES).await? {
+            Purpose::Membership(notice) => membership::hear(&daemon.membership, &peer, *notice, stream).await,
+            Purpose::Checkpoint => checkpoints::take(&daemon.node, &peer, stream).await,
+            Purpose::Jobs => control::answer_peer(daemon, &peer.name, stream).await,
+        },
+        other => bail!("{peer} and the mosix-shim with this node's port use protocol {other}, and mosixd another one"),
+    }
+}
+
+async fn answer_numbered(daemon: &Daemon, peer: &PeerName, mut stream: UnixStream) -> Result<()> {
+    match frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await? {
         Opening::Record => advance::answer(&daemon.scheduler, NodeId(peer.id), stream).await,
-        Opening::Membership(notice) => membership::hear(&daemon.membership, &peer, *notice, stream).await,
-        Opening::Pair => pairs::answer(&daemon.pairs, &peer, stream).await,
-        Opening::Checkpoint => checkpoints::take(&daemon.node, &peer, stream).await,
-        Opening::Jobs => control::answer_peer(daemon, &peer.name, stream).await,
+        Opening::Pair => pairs::answer(&daemon.pairs, peer, stream).await,
         Opening::Affinities(list) => {
             rules::hear(&daemon.rules, peer.id, list);
             frame::write_frame(&mut stream, &true).await?;

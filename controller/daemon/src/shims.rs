@@ -13,19 +13,18 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use mosix_api::checkpoint::Checkpoint;
+use mosix_api::control::{Check, Moved};
 use mosix_policy::{NodeId, Request, Urgency};
 use mosix_protocol::local::{FromShim, Guest, Hello, MoveError, Process, ToShim};
 use mosix_scheduler::migrator::{GuestFigures, Migration};
 use mosix_scheduler::{Departure, Migrator, Node, Reservation, process};
 use mosix_sys::job_namespace::JobNamespace;
-use mosix_wire::checkpoint::Checkpoint;
-use mosix_wire::control::{Check, Moved};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::pids::PidMap;
 use self::table::Table;
-use crate::older::OldDaemons;
 use crate::paging::Hold;
 
 /// One shim, as long as the connection lasts.
@@ -110,7 +109,6 @@ pub(crate) struct Others {
 /// All that the shims carry.
 pub(crate) struct Shims {
     node: Rc<Node>,
-    older: Rc<OldDaemons>,
     all: RefCell<Vec<Rc<Shim>>>,
     processes: RefCell<Table<i32, Process>>,
     guests: RefCell<Table<u64, Guest>>,
@@ -133,11 +131,18 @@ impl Migrator for Shims {
     fn migrate(&self, migration: Migration) -> Pin<Box<dyn Future<Output = Result<Moved, MoveError>> + '_>> {
         let Migration { pid, target, mut request, work_s, lag_s, progress } = migration;
         Box::pin(async move {
+            self.expect_floor()?;
             let hold = Hold::default().and(&self.node.config, pid).await;
             request.memory_bytes += hold.far_bytes;
             let Some(shim) = self.carrier(pid).await else {
                 return Err(MoveError::transient("mosix-shim is starting; try again in a moment"));
             };
+            if target != self.node.id() && shim.hello.protocol != mosix_wire::frame::PROTOCOL_VERSION {
+                return Err(MoveError::new(
+                    mosix_protocol::local::Cause::Unfit,
+                    "a mosix-shim from before an upgrade has it, and cannot reach the upgraded nodes",
+                ));
+            }
             if target != self.node.id() && self.is_pinned(pid) {
                 return Err(MoveError::transient("its job is being parked or handed over"));
             }
@@ -183,7 +188,7 @@ impl Migrator for Shims {
     }
 
     fn away(&self) -> usize {
-        self.processes().values().filter(|process| process.node != self.node.id()).count() + self.older.away(self.node.identity.name())
+        self.processes().values().filter(|process| process.node != self.node.id()).count()
     }
 
     fn is_saving_job(&self) -> bool {
@@ -198,10 +203,9 @@ impl Migrator for Shims {
 /// What they carry.
 impl Shims {
     /// None yet.
-    pub(crate) fn new(node: Rc<Node>, older: Rc<OldDaemons>) -> Self {
+    pub(crate) fn new(node: Rc<Node>) -> Self {
         Self {
             node,
-            older,
             all: RefCell::default(),
             processes: RefCell::default(),
             guests: RefCell::default(),
@@ -266,17 +270,22 @@ impl Shims {
         u64::from(std::process::id()) << 32 | self.last_id.get()
     }
 
+    fn expect_floor(&self) -> Result<(), MoveError> {
+        self.newest().and_then(|shim| shim.hello.below_floor.clone()).map_or(Ok(()), |why| Err(MoveError::failed(why)))
+    }
+
     /// Has a process of this home saved in a new folder.
     ///
     /// # Errors
     /// It was not saved, and runs on.
     pub(crate) async fn checkpoint(&self, pid: i32, dir: PathBuf, request: Request) -> Result<Checkpoint, MoveError> {
+        self.expect_floor()?;
         let hold = Hold::default().and(&self.node.config, pid).await;
         if hold.far_bytes > 0 && dir.ancestors().find_map(|dir| statfs(dir).ok()).is_some_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
             return Err(MoveError::failed(format!("it borrows memory, and {} is in memory too: save it to a disk", dir.display())));
         }
         let Some(shim) = self.carrier(pid).await.filter(|shim| self.takes_new(shim)) else {
-            return Err(MoveError::failed("an older mosix-shim has this process, or a new one is just being started"));
+            return Err(MoveError::failed("a mosix-shim from before an upgrade has this process, or a new one is just being started"));
         };
         let (id, (reply, answer)) = (self.new_id(), oneshot::channel());
         self.checkpoints.borrow_mut().insert(id, (reply, shim.clone()));

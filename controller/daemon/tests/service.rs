@@ -30,8 +30,8 @@ fn minutes(key: &str) -> Duration {
 
 #[test]
 fn a_start_may_take_as_long_as_its_checks() {
-    // One for the cache of the unpatched CRIU, one of what was written there, and one for the daemon itself.
-    assert!(minutes("TimeoutStartSec") > 3 * mosix_criu::CHECK_LIMIT);
+    // One for CRIU's cache of kernel features, and one for the daemon itself.
+    assert!(minutes("TimeoutStartSec") > 2 * mosix_criu::CHECK_LIMIT);
 }
 
 #[test]

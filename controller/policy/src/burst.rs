@@ -50,7 +50,6 @@ pub fn max_leaving(cpus: u16) -> u16 {
 
 /// How a job would reach its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Way {
     /// It has begun to run, so CRIU moves it.
     Moved,

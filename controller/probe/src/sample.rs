@@ -93,8 +93,7 @@ pub struct ProcessSample {
     pub cpu_rate: f64,
     /// Threads of it that wanted a CPU, on average over the period (over its life when seen for the first time).
     pub demand: f64,
-    /// Resident memory, in bytes. Behind by up to some dozen pages per CPU with BPF; before Linux 6.2 by what the last 64 faults of each thread
-    /// have brought in.
+    /// Resident memory, in bytes. Behind by up to some dozen pages per CPU with BPF.
     pub rss_bytes: u64,
     /// Its anonymous part.
     pub rss_anon_bytes: u64,

@@ -5,10 +5,10 @@
 
 use std::rc::Rc;
 
+use mosix_api::control::{MemoryMode, Moved};
 use mosix_eligibility::facts::NamedFile;
 use mosix_policy::{NodeId, Own, Record, Request, Reserved, Terms, Verdict};
 use mosix_protocol::local::{Cause, MoveError, Took};
-use mosix_wire::control::{MemoryMode, Moved};
 
 use crate::{Scheduler, asking, backoff, balance, bursts, cost, log, measure, polling, results, unfit};
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! An offer starts a shim on each node and examines the process again. When several nodes see the same idle CPU, all but one would do that in vain; here they
-//! are refused at the cost of a connection. The offer is judged again, so no safety depends on this exchange: without an answer, as from an older node, the
+//! are refused at the cost of a connection. The offer is judged again, so no safety depends on this exchange: without an answer the
 //! move just begins.
 
 use std::time::Duration;
@@ -62,11 +62,11 @@ mod tests {
     use std::pin::Pin;
     use std::rc::Rc;
 
+    use mosix_api::control::Moved;
     use mosix_config::Config;
     use mosix_policy::{Features, Figures, Record, Request, Terms};
     use mosix_protocol::local::{Guest, MoveError, Process};
     use mosix_wire::cluster;
-    use mosix_wire::control::Moved;
     use tokio::io::DuplexStream;
     use tokio::task::{JoinHandle, LocalSet, spawn_local};
 

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::Moved;
 use mosix_eligibility::eligible::{Plan, automatic};
 use mosix_eligibility::facts::{Facts, check_size};
 use mosix_eligibility::hazards::{hazards, is_filtered, missing_patch};
@@ -19,7 +20,6 @@ use mosix_policy::{
 };
 use mosix_probe::ProcessSample;
 use mosix_protocol::local::{Cause, Guest, MoveError};
-use mosix_wire::control::Moved;
 use rand::{RngCore, SeedableRng};
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -53,6 +53,7 @@ pub async fn run(scheduler: Rc<Scheduler>) {
         pin!(scheduler.wakeup.notified()).enable();
         (before, leaving) = (Some(Instant::now()), scheduler.leaving.borrow().len());
         let wanted = scheduler.balance.get() != Balancing::Off || scheduler.constraints.stance.get() != Stance::Open;
+        let wanted = wanted && scheduler.below_floor.borrow().is_none();
         let is_free = !scheduler.migrator.is_stopping() && !scheduler.pending.borrow_mut().any_pending(Instant::now());
         if is_free
             && !usher::decide_once(&scheduler)

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use mosix_eligibility::{cpu, facts};
+use mosix_attributes::cpu;
+use mosix_eligibility::facts;
 use mosix_policy::{Features, NodeId};
 use tokio::task::spawn_blocking;
 

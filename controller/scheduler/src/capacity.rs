@@ -5,8 +5,8 @@
 
 use std::time::Instant;
 
+use mosix_api::control::{Capacity, CapacityRow, NodeRow};
 use mosix_policy::{Affinity, Balancing, NodeId, Stance, Standing};
-use mosix_wire::control::{Capacity, CapacityRow, NodeRow};
 
 use super::Scheduler;
 

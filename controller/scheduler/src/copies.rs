@@ -67,7 +67,7 @@ pub(crate) fn judge(scheduler: &Scheduler, candidate: &Candidate, action: &Move)
     if cost_s <= scheduler.params.cost_free_s || action.predicted_gain_s > scheduler.params.cost_factor * cost_s {
         return Verdict::Go;
     }
-    let (name, rate, gain_s) = (scheduler.node.name_of(action.target), mosix_wire::format::bit_rate(bytes_per_s), action.predicted_gain_s);
+    let (name, rate, gain_s) = (scheduler.node.name_of(action.target), mosix_api::format::bit_rate(bytes_per_s), action.predicted_gain_s);
     Verdict::Stay(format!("at {rate} to {name}, a move would cost {cost_s:.1} s to gain {gain_s:.1} s"))
 }
 

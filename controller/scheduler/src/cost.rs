@@ -7,9 +7,9 @@
 //! Pre-copy never converges for a process that dirties memory faster than pages can be sent ([`mosix_pages::dynamics`]). Its writable working set is sent while
 //! it is frozen, and adds to the downtime.
 
+use mosix_api::control::MemoryMode;
 use mosix_pages::dynamics::Dynamics;
 use mosix_protocol::local::Took;
-use mosix_wire::control::MemoryMode;
 
 use super::Scheduler;
 
@@ -151,8 +151,7 @@ impl Costs {
         let line = |small_s: f64, gib_s: f64| Line::new(small_s * slowness, gib_s * slowness);
         // Measured in the lab.
         let downtime = match memory_mode {
-            MemoryMode::Patched => line(0.03, 0.05),
-            MemoryMode::Plain => line(0.04, 0.08),
+            MemoryMode::Patched | MemoryMode::Plain => line(0.03, 0.05),
             MemoryMode::Images => line(0.06, 5.0),
         };
         Self {

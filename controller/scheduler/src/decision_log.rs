@@ -11,7 +11,7 @@ const MAX_MOVES: usize = 64;
 /// Decisions with more candidates are not kept.
 const MAX_CANDIDATES: usize = 1000;
 /// Maximum size of a reply in bytes of JSON: half the line limit of the control protocol.
-const MAX_BYTES: usize = mosix_wire::control::MAX_LINE_BYTES / 2;
+const MAX_BYTES: usize = mosix_api::control::MAX_LINE_BYTES / 2;
 
 /// The recent moves, and the last decision without a move.
 #[derive(Debug)]

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::{DecisionRow, Explained};
+use mosix_api::events::Reader;
+use mosix_api::format::natural;
 use mosix_eligibility::eligible::automatic;
 use mosix_eligibility::judging::{ignore_tracers_of_moves, leave_out_stubs};
 use mosix_eligibility::site;
 use mosix_policy::{Balancing, Candidate, Conclusion, Features, Ineligible, NodeId, Outcome, Stance};
-use mosix_wire::control::{DecisionRow, Explained};
-use mosix_wire::events::Reader;
-use mosix_wire::format::natural;
 
 use super::balance::{self, moves_with, why_not_candidate};
 use super::moves::needs_of;
@@ -199,9 +199,10 @@ async fn explain_native(scheduler: &Scheduler, pid: i32) -> Result<Explained> {
     if let Some((home, number)) = home_of(scheduler, pid) {
         bail!("process {pid} is a guest: ask {home}, its home, where it is process {number}");
     }
+    use mosix_attributes::amx;
     use mosix_eligibility::eligible::{Verdict, judge};
+    use mosix_eligibility::facts;
     use mosix_eligibility::hazards::{hazards, missing_patch};
-    use mosix_eligibility::{amx, facts};
     let (stubs, wants_patches) = (scheduler.stubs(), scheduler.node.config.moving.cpu_clocks);
     let cgroups = scheduler.cgroups.clone();
     // On a blocking thread, because the kernel may stall the inspection for seconds.

@@ -10,29 +10,35 @@ use mosix_policy::{Message, NodeId};
 use mosix_protocol::pace::Timer;
 use mosix_wire::cluster::{GossipKey, Members};
 use mosix_wire::gossip::{MAX_PAYLOAD_BYTES, Opener, Sealer};
+use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 
+use super::releases::Header;
 use super::{Scheduler, loans, yielding};
 
 /// Larger datagrams are truncated by the read, and then fail authentication.
 const MAX_DATAGRAM_BYTES: usize = 2048;
 
-/// The contents of a datagram. That of an older node ends earlier.
-struct Payload<'a> {
+/// What follows the [`Header`] of a datagram.
+#[derive(Default, Serialize, Deserialize)]
+struct Payload {
     message: Message,
     loans: Vec<loans::Entry>,
-    yielding: Option<Vec<NodeId>>,
-    release: Option<&'a str>,
+    /// The nodes of those records that [yield](yielding) to their owners.
+    yielding: Vec<NodeId>,
     census: Vec<Tenants>,
 }
 
-impl<'a> Payload<'a> {
-    fn decode(bytes: &'a [u8]) -> Option<Self> {
-        let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
-        let (loans, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let (yielding, rest) = postcard::take_from_bytes(rest).ok().unzip();
-        let (release, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unzip();
-        Some(Self { message, loans, yielding, release, census: rest.and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default() })
+impl Payload {
+    /// Leaves out loans, and then the last records, until it fits into a datagram.
+    fn encode(mut self, header: &Header) -> Option<Vec<u8>> {
+        loop {
+            let bytes = postcard::to_extend(&self, header.encode()).ok()?;
+            if bytes.len() <= MAX_PAYLOAD_BYTES {
+                return Some(bytes);
+            }
+            self.loans.pop().map(drop).or_else(|| self.message.records.pop().map(drop))?;
+        }
     }
 }
 
@@ -120,27 +126,23 @@ async fn send_record(scheduler: &Scheduler, socket: &UdpSocket, peer: NodeId) ->
     };
     let loans = scheduler.peers.loans.borrow().compose(scheduler.node.id(), &mut *scheduler.node.rng.borrow_mut());
     let yielding = yielding::compose(scheduler, &message.records);
-    let mut payloads = (0..=loans.len()).rev().filter_map(|count| postcard::to_stdvec(&(&message, &loans[..count], &yielding)).ok());
-    let with_release = |bytes| scheduler.peers.releases.borrow().append(scheduler.node.id(), bytes);
-    let payload = payloads.find(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).map(with_release).or_else(|| postcard::to_stdvec(&message).ok());
-    send_sealed(scheduler, socket, peer, payload).await
+    send_sealed(scheduler, socket, peer, Payload { message, loans, yielding, census: Vec::new() }).await
 }
 
-/// The rows go to a random member in a datagram without records, which an older node takes for an empty one.
+/// The rows go to a random member in a datagram without records.
 async fn send_census(scheduler: &Scheduler, socket: &UdpSocket, members: &[NodeId]) -> Result<()> {
     let rows = scheduler.peers.census.borrow_mut().compose();
     let pick = || scheduler.peers.window.borrow().pick_living(members, &mut *scheduler.node.rng.borrow_mut());
     let Some(peer) = (!rows.is_empty()).then(pick).flatten() else { return Ok(()) };
-    let (rows, none): (Vec<&Tenants>, &[NodeId]) = (rows.iter().map(|row| &**row).collect(), &[]);
-    let release = scheduler.peers.releases.borrow().of(scheduler.node.id()).to_owned();
-    send_sealed(scheduler, socket, peer, postcard::to_stdvec(&(Message::default(), none, none, release, rows)).ok()).await
+    let census = rows.iter().map(|row| Tenants::clone(row)).collect();
+    send_sealed(scheduler, socket, peer, Payload { census, ..Payload::default() }).await
 }
 
-async fn send_sealed(scheduler: &Scheduler, socket: &UdpSocket, peer: NodeId, payload: Option<Vec<u8>>) -> Result<()> {
+async fn send_sealed(scheduler: &Scheduler, socket: &UdpSocket, peer: NodeId, payload: Payload) -> Result<()> {
     let Some(address) = scheduler.node.identity.members().by_id(peer.0).map(|member| member.address) else { return Ok(()) };
     let counter = scheduler.serials.borrow_mut().next(crate::serials::clock());
     let mut sealer = Sealer::with_counter(&scheduler.peers.key.borrow(), scheduler.node.id().0, counter)?;
-    let Some(datagram) = payload.and_then(|bytes| sealer.seal(&bytes).ok()) else {
+    let Some(datagram) = payload.encode(&scheduler.peers.releases.borrow().own).and_then(|bytes| sealer.seal(&bytes).ok()) else {
         tracing::error!("a gossip message did not fit");
         return Ok(());
     };
@@ -182,20 +184,20 @@ pub async fn receive(scheduler: Rc<Scheduler>, socket: Rc<UdpSocket>) -> Result<
         }
         let opened = opener.open(buffer.get(..length).unwrap_or_default());
         scheduler.datagrams.note(opened.as_ref().map(|(sender, _)| *sender));
-        let decoded = opened.as_ref().ok().and_then(|(sender, bytes)| Some((NodeId(*sender), bytes.len(), Payload::decode(bytes)?)));
-        let Some((sender, payload_bytes, Payload { message, loans, yielding, release, census })) = decoded else {
+        let decoded = opened.ok().and_then(|(sender, bytes)| {
+            let rest = scheduler.peers.releases.borrow_mut().note(NodeId(sender), &bytes, scheduler.node.now_s())?;
+            postcard::from_bytes(rest).ok()
+        });
+        let Some(Payload { message, loans, yielding, census }) = decoded else {
             scheduler.log.stats.borrow_mut().gossip_dropped += 1;
             continue;
         };
         scheduler.log.stats.borrow_mut().gossip_received += 1;
         let is_member = |node: NodeId| members.by_id(node.0).is_some();
-        scheduler.peers.releases.borrow_mut().note(sender, release, payload_bytes);
         scheduler.peers.loans.borrow_mut().merge(scheduler.node.id(), loans, is_member);
         scheduler.peers.census.borrow_mut().merge(census.into_iter().map(Arc::new), is_member, scheduler.node.now_s());
-        if let Some(yielding) = yielding {
-            for record in message.records.iter().filter(|record| is_member(record.node)) {
-                scheduler.results.borrow_mut().yielding.announce(record, yielding.contains(&record.node));
-            }
+        for record in message.records.iter().filter(|record| is_member(record.node)) {
+            scheduler.results.borrow_mut().yielding.announce(record, yielding.contains(&record.node));
         }
         let news = scheduler.peers.window.borrow_mut().merge(&scheduler.params, message, scheduler.node.now_s());
         scheduler.save_records();

@@ -98,11 +98,10 @@ use ipc::IpcRates;
 pub use log::Recorder;
 use memory::Memory;
 pub use migrator::Migrator;
+use mosix_api::control::{MemoryMode, ObservedRow, Stats};
 use mosix_policy::{Affinity, Balancing, Explorer, Features, GuestRoom, Heard, Ledger, NodeId, Params, Stance, Window};
 use mosix_probe::topology::Topology;
 use mosix_probe::{Comm, HookState, Sample};
-pub use mosix_protocol::pace;
-use mosix_wire::control::{MemoryMode, ObservedRow, Stats};
 pub use node::Node;
 use observe::Observed;
 use polling::Polling;
@@ -143,6 +142,7 @@ pub struct Scheduler {
     baselines: baselines::Baselines,
     /// What this node lacks to hold guests.
     missing_for_guests: Vec<&'static str>,
+    below_floor: RefCell<Option<String>>,
     /// Empty if the speed or the number of CPUs is configured.
     topology: Topology,
     balance: Cell<Balancing>,
@@ -308,6 +308,7 @@ impl Scheduler {
             features: mosix_config::cpu::features(&config.node.cpu_without)?,
             cgroups: mosix_eligibility::site::NodeCgroups::new(config.cgroups_of_guests()),
             baselines: Default::default(),
+            below_floor: RefCell::default(),
             missing_for_guests: offer::missing_for_guests(config),
             topology: if config.node.speed.is_none() && config.node.cpus.is_none() { Topology::read() } else { Topology::default() },
             balance: Cell::new(orders.balance.unwrap_or(config.policy.balance)),

@@ -1,11 +1,11 @@
-//! What each node offers, lends and borrows. These figures follow the message in a gossip datagram, where older nodes ignore them.
+//! What each node offers, lends and borrows. These figures follow the message in a gossip datagram.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
+use mosix_api::control::Paging;
 use mosix_policy::NodeId;
-use mosix_wire::control::Paging;
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mosix_wire::control::Moved;
+use mosix_api::control::Moved;
 
 use super::{Decision, Scheduler};
 

@@ -15,7 +15,8 @@ use super::fairness::InitialAccount;
 use super::ipc::UnitCosts;
 use super::process_tree::{self, Family, Top, Tree};
 use crate::migrator::GuestFigures;
-use crate::{bursts, pace, polling, usher};
+use crate::{bursts, polling, usher};
+use mosix_protocol::pace;
 
 /// A process younger than this has no useful history: if it is runnable, it counts as wanting a full CPU.
 const NO_HISTORY_PERIODS: f64 = 3.0;

@@ -4,12 +4,10 @@ use std::cell::Ref;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
+use mosix_api::control::Moved;
 use mosix_policy::{NodeId, Request, Urgency};
 use mosix_protocol::local::{Guest, MoveError, Process};
-use mosix_wire::control::Moved;
 use tokio::sync::mpsc;
-
-use crate::process;
 
 /// Moves processes, and knows where they are.
 pub trait Migrator {
@@ -80,5 +78,5 @@ pub struct GuestFigures {
 
 /// Resident memory of a guest, but at least the size announced in its offer.
 pub fn memory_of(guest: &Guest) -> u64 {
-    guest.outer_pid.and_then(process::resident_bytes).unwrap_or(0).max(guest.memory_bytes)
+    guest.outer_pid.and_then(mosix_sys::procfs::resident_bytes).unwrap_or(0).max(guest.memory_bytes)
 }

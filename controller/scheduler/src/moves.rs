@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use mosix_api::control::Moved;
 use mosix_policy::{Features, Figures, NodeId, Request, Terms};
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::{AdvanceAnswer, AdvanceRequest, MAX_MESSAGE_BYTES};
-use mosix_wire::control::Moved;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use rand::RngCore;

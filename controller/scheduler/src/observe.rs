@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use mosix_api::control::ObservedRow;
 use mosix_policy::{Local, Move, NodeId, Window};
-use mosix_wire::control::ObservedRow;
 
 /// Maximum number of processes remembered as moved. Beyond it the one with the lowest key is forgotten, and may be counted again.
 const MAX_AWAY: usize = 1000;

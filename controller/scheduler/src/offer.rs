@@ -14,6 +14,16 @@ pub(crate) fn missing_for_guests(config: &mosix_config::Config) -> Vec<&'static 
 }
 
 impl Scheduler {
+    /// Why this node can exchange no processes at all: what its kernel or its CRIU lacks.
+    pub fn below_floor(&self) -> Option<String> {
+        self.below_floor.borrow().clone()
+    }
+
+    /// Sets that, as the node's shim reports it.
+    pub fn set_below_floor(&self, why: Option<String>) {
+        self.below_floor.replace(why);
+    }
+
     /// Why this node cannot hold guests, although it is to accept them.
     pub fn kernel_trouble(&self) -> Option<String> {
         (self.node.config.node.accept_guests && !self.missing_for_guests.is_empty()).then(|| {
@@ -70,6 +80,7 @@ impl Scheduler {
         let is_wanted = self.node.config.node.accept_guests
             && self.constraints.stance.get() == Stance::Open
             && self.constraints.closed.borrow().is_none()
+            && self.below_floor.borrow().is_none()
             && self.missing_for_guests.is_empty()
             && self.memory_trouble().is_none();
         is_wanted && self.constraints.is_member.get() && !self.migrator.is_stopping()

@@ -1,8 +1,8 @@
 //! State of the other members.
 
+use mosix_api::control::NodeRow;
+use mosix_api::format::natural;
 use mosix_policy::{NodeId, Record, Standing};
-use mosix_wire::control::NodeRow;
-use mosix_wire::format::natural;
 
 use super::Scheduler;
 
@@ -59,7 +59,15 @@ impl Scheduler {
     /// The known state of all members, sorted by name.
     pub fn members(&self) -> Vec<NodeRow> {
         let now_s = self.node.now_s();
-        let row = |id, name: &str| NodeRow { paging: self.peers.loans.borrow().of(id), ..row(self, id, name, now_s) };
+        let row = |id, name: &str| {
+            let row = NodeRow { paging: self.peers.loans.borrow().of(id), ..row(self, id, name, now_s) };
+            // A later record has come by way of other nodes if the member has been upgraded.
+            if self.peers.releases.borrow().incompatible_at(id).is_some_and(|heard_s| !self.has_news(id, heard_s)) {
+                NodeRow { state: "incompatible".into(), ..row }
+            } else {
+                row
+            }
+        };
         let mut rows: Vec<NodeRow> = self.node.identity.members().iter().map(|member| row(NodeId(member.id), &member.name)).collect();
         rows.sort_by(|a, b| natural(&a.name).cmp(&natural(&b.name)));
         rows

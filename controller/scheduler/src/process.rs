@@ -1,6 +1,5 @@
 //! Information about a local process from `/proc`.
 
-pub use mosix_sys::procfs::resident_bytes;
 use mosix_sys::procfs::{Stat, number, text};
 use serde::{Deserialize, Serialize};
 

@@ -1,51 +1,76 @@
-//! The release of each member's `mosixd`. A gossip datagram ends with that of its sender, unless it is nearly full.
+//! The release and the protocol number of each member. Each gossip datagram begins with those of its sender, in a format that never changes.
 
 use std::collections::BTreeMap;
 
 use mosix_policy::NodeId;
-use mosix_wire::gossip::MAX_PAYLOAD_BYTES;
+use mosix_wire::frame::PROTOCOL_VERSION;
 
 use crate::Scheduler;
 
+const MAGIC: [u8; 3] = *b"\xff\xffM";
 /// Maximum size of a release in a datagram.
 const MAX_BYTES: usize = 40;
 
-/// At most one entry for each member.
-#[derive(Debug, Default)]
-pub(crate) struct Releases(BTreeMap<NodeId, String>);
+/// [`MAGIC`], the protocol number in little-endian order, one byte of length, and the release.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Header {
+    protocol: u16,
+    release: String,
+}
+
+impl Header {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let release = &self.release.as_bytes()[..self.release.floor_char_boundary(MAX_BYTES)];
+        [&MAGIC[..], &self.protocol.to_le_bytes(), &[release.len() as u8], release].concat()
+    }
+
+    /// Returns the rest of the payload, too.
+    fn decode(payload: &[u8]) -> Option<(Self, &[u8])> {
+        let ([low, high, length], rest) = payload.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        let (release, rest) = rest.split_at_checked(usize::from(*length))?;
+        Some((Self { protocol: u16::from_le_bytes([*low, *high]), release: str::from_utf8(release).ok()?.to_owned() }, rest))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Releases {
+    pub(crate) own: Header,
+    /// The last header of each member, with the time of its arrival.
+    others: BTreeMap<NodeId, (Header, f64)>,
+}
+
+impl Default for Releases {
+    fn default() -> Self {
+        Self { own: Header { protocol: PROTOCOL_VERSION, release: String::new() }, others: BTreeMap::new() }
+    }
+}
 
 impl Releases {
-    pub(crate) fn of(&self, node: NodeId) -> &str {
-        self.0.get(&node).map_or("", String::as_str)
+    /// Records the header of an authentic payload. Returns the rest, if the sender has this node's protocol number.
+    pub(crate) fn note<'a>(&mut self, sender: NodeId, payload: &'a [u8], now_s: f64) -> Option<&'a [u8]> {
+        let (header, rest) = Header::decode(payload).unwrap_or_default();
+        self.others.insert(sender, (header, now_s));
+        self.incompatible_at(sender).is_none().then_some(rest)
     }
 
-    /// Appends that of `own` to a payload, if it fits.
-    pub(crate) fn append(&self, own: NodeId, mut payload: Vec<u8>) -> Vec<u8> {
-        let encoded = self.0.get(&own).and_then(|release| postcard::to_stdvec(release).ok());
-        payload.extend(encoded.filter(|bytes| payload.len() + bytes.len() <= MAX_PAYLOAD_BYTES).unwrap_or_default());
-        payload
-    }
-
-    /// Takes what a payload of this size says of its sender.
-    pub(crate) fn note(&mut self, sender: NodeId, release: Option<&str>, payload_bytes: usize) {
-        match release {
-            Some(release) if release.len() < MAX_BYTES => drop(self.0.insert(sender, release.to_owned())),
-            None if payload_bytes + MAX_BYTES > MAX_PAYLOAD_BYTES => {}
-            _ => drop(self.0.remove(&sender)),
-        }
+    /// When the last datagram of this member has come, if it had another protocol number or none.
+    pub(crate) fn incompatible_at(&self, node: NodeId) -> Option<f64> {
+        self.others.get(&node).filter(|(header, _)| header.protocol != self.own.protocol).map(|(_, heard_s)| *heard_s)
     }
 }
 
 impl Scheduler {
     /// Sets the release that this node announces.
     pub fn set_release(&self, release: &str) {
-        self.peers.releases.borrow_mut().0.insert(self.node.id(), release.to_owned());
+        self.peers.releases.borrow_mut().own.release = release.to_owned();
     }
 
     /// The known releases, by node name.
     pub fn releases(&self) -> BTreeMap<String, String> {
         let (members, known) = (self.node.identity.members(), self.peers.releases.borrow());
-        members.iter().filter_map(|member| Some((member.name.clone(), known.0.get(&NodeId(member.id))?.clone()))).collect()
+        let header = |id| if id == self.node.id() { Some(&known.own) } else { known.others.get(&id).map(|(header, _)| header) };
+        let all = members.iter().filter_map(|member| Some((member.name.clone(), header(NodeId(member.id))?.release.clone())));
+        all.filter(|(_, release)| !release.is_empty()).collect()
     }
 }
 
@@ -54,13 +79,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_outlasts_a_full_datagram_but_no_downgrade() {
+    fn only_the_payload_of_the_same_number_is_read() {
         let (mut releases, node) = (Releases::default(), NodeId(2));
-        releases.note(node, Some("1.2"), 100);
-        assert_eq!(releases.append(node, vec![0; MAX_PAYLOAD_BYTES]).len(), MAX_PAYLOAD_BYTES);
-        releases.note(node, None, MAX_PAYLOAD_BYTES);
-        assert_eq!(releases.append(node, Vec::new()), b"\x031.2");
-        releases.note(node, None, 100);
-        assert!(releases.0.is_empty());
+        let payload = |protocol| [Header { protocol, release: "1.2".into() }.encode(), b"rest".to_vec()].concat();
+        assert_eq!(payload(0x0107), b"\xff\xffM\x07\x01\x031.2rest");
+        for other in [payload(PROTOCOL_VERSION + 1), b"\x01 without a header".to_vec()] {
+            assert_eq!((releases.note(node, &other, 1.0), releases.incompatible_at(node)), (None, Some(1.0)));
+            assert_eq!((releases.note(node, &payload(PROTOCOL_VERSION), 2.0), releases.incompatible_at(node)), (Some(&b"rest"[..]), None));
+        }
     }
 }

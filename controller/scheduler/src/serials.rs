@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Counters that one write of the file reserves. The clock passes them in a tenth of a second, so an older release can follow.
+/// Counters that one write of the file reserves. The clock passes them in a tenth of a second.
 const RESERVED: u64 = 100_000;
 /// Counters are reserved again when the clock is so far ahead of them. It may have been wrong, and the file missing.
 const MAX_LAG: Duration = Duration::from_secs(600);

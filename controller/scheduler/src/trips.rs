@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mosix_policy::NodeId;
 
 use super::{Scheduler, birth};
-use crate::pace;
+use mosix_protocol::pace;
 
 /// Measurements kept per node; their median is used.
 const MAX_SAMPLES: usize = 5;

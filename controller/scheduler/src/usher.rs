@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_api::format::bytes;
 use mosix_eligibility::batch;
 use mosix_policy::{Balancing, Growth, Pool, Shortage, Urgency, relieve};
 use mosix_probe::{ProcessSample, Sample};
 use mosix_protocol::local::PostCopyEnd;
 use mosix_sys::job_namespace::JobNamespace;
 use mosix_sys::pause::Pause;
-use mosix_wire::format::bytes;
 
 use crate::memory::Usage;
 use crate::process_tree::{self, Family};

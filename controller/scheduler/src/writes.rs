@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{MemoryMode, MemoryRow};
 use mosix_pages::dynamics::{self, Dynamics};
 use mosix_policy::Balancing;
 use mosix_probe::ProcessSample;
-use mosix_wire::control::{MemoryMode, MemoryRow};
 use rand::RngCore;
 
 use super::{Scheduler, bursts, measure};
-use crate::pace;
+use mosix_protocol::pace;
 
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Nodes on which guests yield to the node's own processes (`node.guest_cpu_weight`).
 //!
 //! The policy expects equal shares, so such a node is avoided while its own processes take all its CPUs. Each gossip datagram has
-//! the list of its records for which that holds. An older node is noticed by a guest that gets far less than its share.
+//! the list of its records for which that holds. Other causes, such as a limit of a cgroup, are noticed by a guest that gets far less than its share.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

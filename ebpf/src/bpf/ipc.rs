@@ -36,7 +36,7 @@ pub(super) fn add(counter: *mut u64, amount: u64) {
     let _before = unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(counter, amount) };
 }
 
-/// Puts a value into a counter that other CPUs change as well, and returns what was there. Orders what is before and after it (Linux 5.12).
+/// Puts a value into a counter that other CPUs change as well, and returns what was there. Orders what is before and after it.
 #[inline(always)]
 fn swap(counter: *mut u64, value: u64) -> u64 {
     // SAFETY: all callers pass a pointer into a map value, which the verifier checks.

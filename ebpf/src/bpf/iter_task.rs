@@ -182,7 +182,7 @@ fn describe_memory(task: Object, record: &mut TaskRecord) {
     record.shmem_pages = counter(mm, MM_SHMEMPAGES);
 }
 
-/// One memory counter. By copy: 6.1's verifier refuses to look into an array of `atomic_long_t`.
+/// One memory counter. By copy: it is an element of an array.
 #[inline(always)]
 fn counter(mm: Object, index: u32) -> u64 {
     let value: i64 = read(mm, off!(mm_counters) + index * off!(mm_counters_stride));

@@ -82,7 +82,7 @@ pub(super) fn shared_pid(signal: Object, which: PidType) -> Object {
 /// Entry for the namespace of depth `level`. The result is only for [`read`].
 #[inline(always)]
 fn entry(pid: Object, level: u32) -> Object {
-    // The verifier of Linux 6.1 wants to see that it is small. There are at most 33 entries of 16 bytes.
+    // Shows the verifier that it is small. There are at most 33 entries of 16 bytes.
     let inside = (u64::from(level) * u64::from(off!(pid_numbers_stride))) & 0x3ff;
     let offset = u64::from(off!(pid_numbers)) + inside;
     // As an integer: the verifier forgets the pointer's type, which it would refuse to index by a variable.

@@ -1,5 +1,5 @@
-//! Sockets: the tracepoints `sock_send_length` and `sock_recv_length` (kernel 6.3), which tell the result of every send and
-//! receive, whatever system call (or io_uring) it came from, in the context of the process. [`super::function`] takes their place before 6.3.
+//! Sockets: the tracepoints `sock_send_length` and `sock_recv_length`, which tell the result of every send and
+//! receive, whatever system call (or io_uring) it came from, in the context of the process.
 //!
 //! Who sent: for a Unix stream the socket at the other end tells; a datagram brings its sender's socket with it
 //! (`skb_copy_datagram_iovec`, just before). TCP and UDP within the machine are matched by ports. An unconnected UDP socket
@@ -14,13 +14,13 @@ use aya_ebpf::{bindings::BPF_ANY, helpers::generated::bpf_get_current_pid_tgid};
 use mosix_ebpf::{Channel, FlowKey};
 
 const AF_UNIX: u16 = 1;
-pub(super) const AF_INET: u16 = 2;
+const AF_INET: u16 = 2;
 const AF_INET6: u16 = 10;
 const SOCK_STREAM: u16 = 1;
 const SOCK_DGRAM: u16 = 2;
 const IPPROTO_TCP: u16 = 6;
 const IPPROTO_UDP: u16 = 17;
-pub(super) const MSG_PEEK: u64 = 2;
+const MSG_PEEK: u64 = 2;
 
 /// Arguments: socket, result, flags.
 #[unsafe(no_mangle)]
@@ -55,7 +55,7 @@ pub(super) extern "C" fn mosix_datagram(arguments: &[u64; 2]) -> i32 {
 
 /// A send or receive through `sk` has ended with `result`.
 #[inline(never)]
-pub(super) fn transferred(sk: Object, result: i32, is_sent: bool) {
+fn transferred(sk: Object, result: i32, is_sent: bool) {
     let family: u16 = load(sk, off!(sock_family));
     let kind: u16 = load(sk, off!(sock_type));
     // The end of a stream is no message; a datagram may be empty.

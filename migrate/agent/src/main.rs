@@ -44,9 +44,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use mosix_model::MigrationId;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{ENVIRONMENT, Setup, Site, ToAgent, Trees, receive};
-use nix::unistd::{close, getpid, getppid};
+use nix::unistd::{close, getpid};
 
 use files::Home;
 
@@ -72,8 +71,7 @@ fn run() -> Result<()> {
     let mut control = control_socket()?;
     let environment = socket.map(|socket| anyhow::Ok((socket, first_job(&mut control)?))).transpose()?;
     let home = Home { stream, files, shim: control.try_clone()?, environment };
-    let (site, first) = site(&mut control)?;
-    let (setup, trees) = first_message(first)?;
+    let (site, setup, trees) = first_orders(&mut control)?;
     launch::start(control, home, setup, trees, site)
 }
 
@@ -100,15 +98,13 @@ fn home_socket() -> Result<Option<UnixStream>> {
     Ok(Some(UnixStream::from(socket)))
 }
 
-/// An argument `NUMBER:FD` names an inherited descriptor. An older shim names one of its own by `NUMBER=FD`. Those that cannot be had are served.
+/// An argument `NUMBER:FD` names an inherited descriptor. Those that cannot be had are served.
 fn own_files() -> BTreeMap<u16, File> {
     let take = |argument: String| {
-        let (number, fd) = argument.split_once([':', '='])?;
-        let (number, fd, is_inherited) = (number.parse().ok()?, fd.parse().ok()?, argument.contains(':'));
-        let file = mosix_sys::sys::fd_of(if is_inherited { getpid() } else { getppid() }.as_raw(), fd);
-        if is_inherited {
-            close(fd).ok()?;
-        }
+        let (number, fd) = argument.split_once(':')?;
+        let (number, fd) = (number.parse().ok()?, fd.parse().ok()?);
+        let file = mosix_sys::sys::fd_of(getpid().as_raw(), fd);
+        close(fd).ok()?;
         Some((number, File::from(file.ok()?)))
     };
     std::env::args().skip(1).filter_map(take).collect()
@@ -124,25 +120,19 @@ fn environment_socket() -> Result<Option<UnixStream>> {
 }
 
 fn first_job(control: &mut UnixStream) -> Result<MigrationId> {
-    match Extension::of(&receive(control).context("no set-up from mosix-shim")?) {
-        Some(Extension::Joins(id)) => Ok(id),
+    match receive(control).context("no set-up from mosix-shim")? {
+        ToAgent::Joins(id) => Ok(id),
         _ => bail!("the first message in an environment must name the job"),
     }
 }
 
-/// Where the guest is, which an older shim does not say, and the next message.
-fn site(control: &mut UnixStream) -> Result<(Option<Site>, ToAgent)> {
-    let mut next = || receive(control).context("no set-up from mosix-shim");
-    match next()? {
-        ToAgent::Site(site) => Ok((Some(site), next()?)),
-        first => Ok((None, first)),
-    }
-}
-
-fn first_message(first: ToAgent) -> Result<(Setup, Trees)> {
-    match first {
-        ToAgent::Setup(setup) => Ok((*setup, Trees::default())),
-        ToAgent::SetupWithTrees(setup, trees) => Ok((*setup, trees)),
-        other => bail!("the first message must be the set-up, not {other:?}"),
+fn first_orders(control: &mut UnixStream) -> Result<(Option<Site>, Setup, Trees)> {
+    let mut site = None;
+    loop {
+        match receive(control).context("no set-up from mosix-shim")? {
+            ToAgent::Site(given) => site = Some(given),
+            ToAgent::Setup(setup, trees) => return Ok((site, *setup, trees)),
+            other => bail!("the first message must be the set-up, not {other:?}"),
+        }
     }
 }

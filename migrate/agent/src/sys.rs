@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use nix::sched::CloneFlags;
 use nix::unistd::Pid;
 

@@ -88,8 +88,8 @@ impl Home {
             sid: own(nix::unistd::getsid),
             hostname: "home".into(),
             channels: vec![
-                ChannelSpec { id: 0, direction: Direction::Input, key: self.key(0), place: None, is_file: false },
-                ChannelSpec { id: 1, direction: Direction::Output, key: self.key(1), place: None, is_file: false },
+                ChannelSpec { id: 0, direction: Direction::Input, key: self.key(0), place: None },
+                ChannelSpec { id: 1, direction: Direction::Output, key: self.key(1), place: None },
             ],
             served: vec![],
             listeners: vec![],
@@ -137,7 +137,7 @@ impl Agent {
         let freezer = Freezer::create(&setup.freezer).unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_mosix-agent")).stdin(Stdio::from(OwnedFd::from(theirs))).spawn().unwrap();
         let mut agent = Self { child, socket: ours, freezer, keys: vec![] };
-        agent.tell(ToAgent::Setup(Box::new(setup)));
+        agent.tell(ToAgent::Setup(Box::new(setup), Default::default()));
         let FromAgent::Ready { keys } = agent.hear() else { panic!("not ready") };
         agent.keys = keys;
         agent
@@ -147,11 +147,11 @@ impl Agent {
         send(&mut self.socket, &message).unwrap();
     }
 
-    /// All but that there is room for input, which it may say at any time.
+    /// All but that there is room for input, which it may say at any time, and the root's usage.
     fn hear(&mut self) -> FromAgent {
         loop {
             match receive(&mut self.socket).unwrap() {
-                FromAgent::Wants { id: 0, .. } => {}
+                FromAgent::Wants { id: 0, .. } | FromAgent::Usage(_) => {}
                 news => return news,
             }
         }
@@ -165,7 +165,6 @@ impl Agent {
     fn commit(&mut self) {
         self.tell(ToAgent::Commit);
         assert!(matches!(self.hear(), FromAgent::Running { .. }));
-        assert_eq!(self.hear(), FromAgent::Filled);
     }
 
     fn feed(&mut self, line: &str) {

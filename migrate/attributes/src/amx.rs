@@ -56,12 +56,8 @@ fn is_alive(pid: i32) -> bool {
 fn permitted_components(pid: i32) -> io::Result<u64> {
     let ask = |stopped: &mut Stopped, scratch: u64| {
         let mut mask = [0; 8];
-        Ok(match stopped.call(libc::SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, scratch])? {
-            Ok(_) => read_memory(pid, scratch, &mut mask).map(|_| u64::from_ne_bytes(mask)),
-            // Kernels before 5.16 support neither the call nor AMX.
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(0),
-            Err(error) => Err(error),
-        })
+        let asked = stopped.call(libc::SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, scratch])?;
+        Ok(asked.and_then(|_| read_memory(pid, scratch, &mut mask)).map(|_| u64::from_ne_bytes(mask)))
     };
     visit(pid, Threads::One, LIMIT, |stopped| stopped.with_scratch(ask)).map_err(io::Error::other)?
 }

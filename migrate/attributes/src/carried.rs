@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
@@ -357,7 +357,7 @@ impl Group {
         let mut state = self.lock();
         for Line { thread: number, attribute } in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
             let Some(thread) = here.get(&number) else { continue };
-            // The patched CRIU has restored it, and the thread may change it as soon as it runs.
+            // CRIU has restored it, and the thread may change it as soon as it runs.
             if matches!(attribute, Attribute::Personality(wanted) if hexadecimal(*thread, "personality").is_ok_and(|has| has == wanted)) {
                 continue;
             }

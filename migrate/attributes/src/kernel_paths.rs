@@ -42,7 +42,6 @@ const PUSH_BYTE: u8 = 0x6a;
 
 /// What a thread asks about a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Kind {
     /// Whether only home has the file's status. The call must succeed if so, and fail otherwise.
     Status = 0,
@@ -54,7 +53,6 @@ pub enum Kind {
 
 /// A held call of the thunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Question {
     /// What is asked.
     pub kind: Kind,

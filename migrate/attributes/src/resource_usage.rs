@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S, innermost_pid};
 use serde::{Deserialize, Serialize};
 

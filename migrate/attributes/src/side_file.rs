@@ -9,7 +9,7 @@ use mosix_sys::procfs::innermost_pid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The value for one process. Checkpoints and older nodes fix its format.
+/// The value for one process. Saved jobs fix its format.
 pub(crate) trait SideFile: Serialize + DeserializeOwned {
     /// The name in the image directory.
     const NAME: &str;

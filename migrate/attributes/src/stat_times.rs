@@ -96,7 +96,7 @@ pub fn store_unread(numbers: Numbers, dir: &Path) -> io::Result<()> {
     fs::write(dir.join(UNREAD), serde_json::to_vec(&numbers)?)
 }
 
-/// The record of [`store_unread`]. An older holder and a guest at home make none.
+/// The record of [`store_unread`]. A guest at home makes none.
 #[must_use]
 pub fn unread(dir: &Path) -> Option<Numbers> {
     serde_json::from_slice(&fs::read(dir.join(UNREAD)).ok()?).ok()

@@ -11,7 +11,7 @@ pub(crate) const LIMITS: u32 = 16;
 /// `IOPRIO_WHO_PROCESS` of `linux/ioprio.h`: one thread.
 const ONE_THREAD: c_long = 1;
 
-/// Of `linux/prctl.h` (Linux 6.3) and `linux/keyctl.h`, which libc lacks.
+/// Of `linux/prctl.h` and `linux/keyctl.h`, which libc lacks.
 pub(crate) const PR_SET_MDWE: u64 = 65;
 pub(crate) const PR_GET_MDWE: u64 = 66;
 pub(crate) const KEYCTL_GET_KEYRING_ID: c_long = 0;

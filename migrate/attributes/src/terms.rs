@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 /// In the image directory: JSON.
 const FILE: &str = "terms";
 
-/// The default, which is that of an older home, restricts nothing.
+/// The default restricts nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Terms {
     /// Home filters incoming packets, so a socket that other machines can reach needs a recall.
     pub filters_incoming: bool,

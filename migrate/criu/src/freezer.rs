@@ -245,7 +245,7 @@ pub enum Moment {
 /// started the copy by then, so the original must not run.
 ///
 /// # Errors
-/// The process runs on: the freezer is thawed. If CRIU is killed, or fails and lacks our patch `mosix-failed`, it lets go of the threads before the freeze:
+/// The process runs on: the freezer is thawed. If CRIU is killed, it lets go of the threads before the freeze:
 /// calls in which they waited may then end with EINTR or a short count.
 pub fn dump_and_hold(
     criu: &Criu,
@@ -262,7 +262,7 @@ pub fn dump_and_hold(
     }
     let (mut since, mut is_held) = (Instant::now(), false);
     let (mut partial, mut restarts) = (PartialCalls::default(), crate::images::restarts::Restarts::among(&freezer.members()));
-    let result = criu.dump_with(request, options, deadline, &mut |stage| {
+    let result = criu.dump(request, options, deadline, &mut |stage| {
         let done = match stage {
             Stage::PreDump => beside(Moment::Before).map(|()| {
                 let members = freezer.members();

@@ -5,20 +5,19 @@
 //! its process while CRIU still holds it, and how a restored process waits for the commit.
 //!
 //! [`rpc`] holds the messages, `spawn` starts the worker, [`swrk`] speaks the protocol, and this file has the requests. `options` are the switches
-//! of our patches (see `patches/README.md`), [`Features`] says which a program has, [`WaitingRestore`] is a restore that is started before the
+//! of our patches (see `patches/README.md`), [`Criu::require_patches`] checks for them, [`WaitingRestore`] is a restore that is started before the
 //! images exist, [`images`] reads and writes them, [`kerndat`] keeps the cache of kernel features. Every call takes a deadline; a failed one
 //! carries the reason from CRIU's own [`log`].
 //!
 //! Sources: criu.org/RPC, `images/rpc.proto` and `criu/cr-service.c` of CRIU 4.2.1.
 
-mod features;
 pub mod freezer;
 pub mod images;
 pub mod kerndat;
 pub mod lazy;
-mod libraries;
 pub mod log;
 mod options;
+mod patches;
 mod ready;
 pub mod rpc;
 mod spawn;
@@ -27,6 +26,7 @@ pub mod swrk;
 mod waiting;
 
 use std::fs::File;
+use std::io::Read;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -37,7 +37,6 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-pub use features::Features;
 pub use log::misses_file;
 pub use options::{
     DumpOptions, GHOST_LIMIT_BYTES, MAX_TRUSTED_RANGES, RestoreOptions, Skeleton, TrustedRange, copy_smaps, shared_id, write_trusted,
@@ -93,9 +92,6 @@ impl std::fmt::Display for Version {
 /// How long one `criu check` may take. It is a matter of milliseconds, but a kernel in trouble may never let it end.
 pub const CHECK_LIMIT: Duration = Duration::from_secs(60);
 
-/// Oldest CRIU that is known to work.
-pub const OLDEST: Version = Version(4, 1, 1);
-
 impl Criu {
     /// Uses the program at `path`. Nothing is started yet.
     pub fn at(path: impl Into<PathBuf>) -> Self {
@@ -110,23 +106,30 @@ impl Criu {
     /// Asks the program for its version.
     ///
     /// # Errors
-    /// The program or a library is missing, or it prints something else.
+    /// The program is missing, does not start, or prints something else.
     pub fn version(&self) -> Result<Version, CriuError> {
+        self.describe().map(|(version, _)| version)
+    }
+
+    /// The version, and all that `criu --version` prints.
+    fn describe(&self) -> Result<(Version, String), CriuError> {
         let output = spawn::criu(&self.path).arg("--version").output().map_err(|source| self.unstartable(source))?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        parse_version(&text).ok_or_else(|| {
-            let said = String::from_utf8_lossy(&output.stderr);
-            let libraries = libraries::missing(&self.path, &said);
-            if !libraries.is_empty() {
-                return CriuError::Libraries { program: self.path.clone(), libraries };
-            }
-            CriuError::Protocol(format!(
-                "{} --version printed {text:?} and ended with {}: {}",
-                self.path.display(),
-                output.status,
-                said.trim()
-            ))
-        })
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let Some(version) = parse_version(&text) else {
+            let said = format!("{text}{}", String::from_utf8_lossy(&output.stderr));
+            let problem = format!("does not report its version: it printed {:?}, and ended with {}", said.trim(), output.status);
+            return Err(CriuError::Unsuitable { program: self.path.clone(), problem });
+        };
+        Ok((version, text))
+    }
+
+    /// Whether the program also runs among the files of another system. Our CRIU is linked statically, but a script that starts it needs
+    /// the files of this one.
+    pub fn is_static(&self) -> bool {
+        let mut head = [0; 4096];
+        let is_read = File::open(&self.path).and_then(|mut file| file.read_exact(&mut head)).is_ok();
+        // The name of the dynamic linker follows the program headers.
+        is_read && head.starts_with(b"\x7fELF") && !head.windows(4).any(|bytes| bytes == b"/ld-")
     }
 
     /// Runs `criu check`, which also fills the kernel-feature cache that later workers reuse.
@@ -139,28 +142,12 @@ impl Criu {
         run_check(self, command)
     }
 
-    /// Which of our patches the program has; remembered as long as the file stays the same.
-    ///
-    /// # Errors
-    /// As [`Self::version`].
-    pub fn features(&self) -> Result<Features, CriuError> {
-        features::of(&self.path)
-    }
-
-    /// Dumps a tree with its memory. See [`Self::dump_with`].
-    ///
-    /// # Errors
-    /// As [`Self::dump_with`].
-    pub fn dump(&self, request: &DumpRequest<'_>, deadline: Duration, on_stage: &mut dyn FnMut(Stage) -> Reply) -> Result<(), CriuError> {
-        self.dump_with(request, &DumpOptions::default(), deadline, on_stage)
-    }
-
     /// Dumps a tree. `on_stage` is called at each of CRIU's stages and may veto; a veto before `post-dump` leaves the
     /// processes running as if nothing had happened.
     ///
     /// # Errors
     /// On any error the processes have been let go by CRIU; they run unless the caller's freezer holds them.
-    pub fn dump_with(
+    pub fn dump(
         &self,
         request: &DumpRequest<'_>,
         options: &DumpOptions<'_>,
@@ -194,25 +181,6 @@ impl Criu {
             .map_err(|error| error.explain("dump", &request.images_dir.join(log)))
     }
 
-    /// Asks what this CRIU can do on this kernel: soft-dirty tracking, lazy pages, pidfds. The kernel is probed if there is no cache (35-50 ms).
-    ///
-    /// # Errors
-    /// The program cannot run.
-    pub fn kernel_features(&self, deadline: Duration) -> Result<rpc::CriuFeatures, CriuError> {
-        let mut worker = Worker::start(&WorkerSetup {
-            program: &self.path,
-            inherit: &[],
-            stdin: None,
-            stdout: None,
-            env: &[],
-            group: None,
-            clocks: None,
-        })?;
-        worker.ask_features(rpc::CriuFeatures { mem_track: Some(true), lazy_pages: Some(true), pidfd_store: Some(true) })?;
-        let response = worker.finish(std::time::Instant::now() + deadline, deadline, &mut |_| Reply::Continue)?;
-        response.features.ok_or_else(|| CriuError::Protocol("a feature check without features".into()))
-    }
-
     /// Restores a tree as a child of the calling process. At [`Stage::PostRestore`] everything is restored and no instruction
     /// has run: a veto there destroys the copy; a veto later does *not* (CRIU goes on), so decide there.
     /// Returns the pid of the root.
@@ -226,11 +194,11 @@ impl Criu {
         deadline: Duration,
         on_stage: &mut dyn FnMut(Stage) -> Reply,
     ) -> Result<i32, CriuError> {
-        self.ready_restore(request, options)?.go(options.lazy_pages, deadline, on_stage)
+        self.ready_restore(request, options)?.go(deadline, on_stage)
     }
 
-    /// Starts the worker for a restore, with everything that it inherits, and lets it wait for its request. Needs no patch: it saves the start of
-    /// the program, and the worker can be put into control groups beforehand, which its children inherit.
+    /// Starts the worker for a restore, with everything that it inherits, and lets it wait for its request. That saves the start of
+    /// the program.
     ///
     /// # Errors
     /// The program cannot be started, or the folder for the images is missing.
@@ -251,10 +219,10 @@ impl Criu {
     }
 
     /// Starts a restore that waits for its memory; `request.images_dir` must exist and may be empty until [`WaitingRestore::go`].
-    /// Needs [`Features::premem`]. `deadline` is for the start and for each order.
+    /// `deadline` is for the start and for each order.
     ///
     /// # Errors
-    /// Nothing is left. A CRIU without the patch fails for want of images.
+    /// Nothing is left.
     pub fn prepare_restore(
         &self,
         request: &RestoreRequest<'_>,
@@ -322,7 +290,6 @@ fn restore_options(request: &RestoreRequest<'_>, images: &File, options: &Restor
     rpc::CriuOpts {
         rst_sibling: Some(true),
         inherit_fd: inherit.collect(),
-        lazy_pages: options.lazy_pages.then_some(true),
         tcp_established: options.tcp_established.then_some(true),
         file_locks: options.file_locks.then_some(true),
         ..common_options(images.as_raw_fd(), request.shell_job, RESTORE_LOG)
@@ -369,7 +336,6 @@ mod tests {
         assert_eq!(parse_version("Version: 4.2.1\n"), Some(Version(4, 2, 1)));
         assert_eq!(parse_version("Version: 4.1\nGitID: x\n"), Some(Version(4, 1, 0)));
         assert_eq!(parse_version("criu"), None);
-        assert!(Version(4, 2, 0) > OLDEST && Version(3, 17, 1) < OLDEST);
     }
 
     #[test]

@@ -45,12 +45,6 @@ pub fn names_file(reason: &str, path: &Path) -> bool {
     reason.contains(path.to_string_lossy().trim_start_matches('/'))
 }
 
-/// Whether a restore has failed because this CRIU does not know the file type that patch 0028 adds.
-#[must_use]
-pub fn lacks_io_uring(reason: &str) -> bool {
-    reason.contains("Unknown file type 1000")
-}
-
 /// Whether a failed restore would fail again. A shortage or a Unix connection may end.
 #[must_use]
 pub fn is_permanent(reason: &str) -> bool {

@@ -7,22 +7,13 @@ use std::path::Path;
 
 use crate::rpc;
 
-/// How a dump leaves out the contents of memory, which somebody else carries.
+/// The memory whose contents a dump leaves out, because the caller carries them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Skeleton<'a> {
-    /// By our patch. With `shared` also the contents of shared memory are left out.
-    Patched {
-        /// Leave out shared memory, too.
-        shared: bool,
-    },
-    /// By an unpatched CRIU that is made to believe that nothing changed since the images in a parent folder (see
-    /// [`crate::images::parent`]).
-    Plain {
-        /// The parent folder, relative to the image folder.
-        parent: &'a str,
-        /// Folder with a cache made by [`crate::kerndat::prepare_plain`].
-        kerndat_dir: &'a Path,
-    },
+pub enum Skeleton {
+    /// Private memory.
+    Private,
+    /// Shared memory, too.
+    All,
 }
 
 /// What moves ask for as [`DumpOptions::ghost_limit_bytes`]. Larger deleted files are refused before anything is stopped.
@@ -32,15 +23,15 @@ pub const GHOST_LIMIT_BYTES: u32 = 64 << 20;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DumpOptions<'a> {
     /// Leave out the contents of memory; without it the images have everything.
-    pub skeleton: Option<Skeleton<'a>>,
-    /// File written by [`write_trusted`]: memory that CRIU does not even look at. Needs our patch. Read while the processes are stopped, so it
+    pub skeleton: Option<Skeleton>,
+    /// File written by [`write_trusted`]: memory that CRIU does not even look at. Read while the processes are stopped, so it
     /// may be written until [`crate::Stage::PreDump`] is answered.
     pub trust: Option<&'a Path>,
-    /// Folder filled by [`copy_smaps`]. Needs our patch; may be filled until [`crate::Stage::PreDump`] is answered.
+    /// Folder filled by [`copy_smaps`]. May be filled until [`crate::Stage::PreDump`] is answered.
     pub smaps: Option<&'a Path>,
-    /// File for the cache of kernel features; on a tmpfs. Needs our patch.
+    /// File for the cache of kernel features; on a tmpfs.
     pub kerndat: Option<&'a Path>,
-    /// Stop tasks without hardware breakpoints, which may take 15 ms. Needs no patch.
+    /// Stop tasks without hardware breakpoints, which may take 15 ms.
     pub no_breakpoints: bool,
     /// Carry established TCP connections.
     pub tcp_established: bool,
@@ -55,30 +46,21 @@ impl DumpOptions<'_> {
     pub(crate) fn env(&self) -> Vec<(&'static str, OsString)> {
         let mut env = Vec::new();
         match self.skeleton {
-            Some(Skeleton::Patched { shared }) => env.push(("CRIU_SKELETON", if shared { "all" } else { "private" }.into())),
-            // CRIU takes this place for its cache when told that it has no privileges. What else that switch does concerns
-            // cgroups, which we leave alone, and restores.
-            Some(Skeleton::Plain { kerndat_dir, .. }) => env.push(("XDG_RUNTIME_DIR", kerndat_dir.into())),
+            Some(Skeleton::Private) => env.push(("CRIU_SKELETON", "private".into())),
+            Some(Skeleton::All) => env.push(("CRIU_SKELETON", "all".into())),
             None => {}
         }
         let paths = [("CRIU_SKELETON_TRUST", self.trust), ("CRIU_SMAPS", self.smaps), ("CRIU_KERNDAT", self.kerndat)];
         env.extend(paths.into_iter().filter_map(|(name, path)| Some((name, path?.into()))));
         if self.no_breakpoints {
-            env.extend(no_breakpoints());
+            env.push(("CRIU_NO_BREAKPOINTS", "1".into()));
         }
         env
     }
 
     /// Adds these options to those of a request.
     pub(crate) fn complete(&self, opts: rpc::CriuOpts) -> rpc::CriuOpts {
-        let parent = match self.skeleton {
-            Some(Skeleton::Plain { parent, .. }) => Some(parent.to_owned()),
-            _ => None,
-        };
         rpc::CriuOpts {
-            track_mem: parent.as_ref().map(|_| true),
-            unprivileged: parent.as_ref().map(|_| true),
-            parent_img: parent,
             tcp_established: self.tcp_established.then_some(true),
             file_locks: self.file_locks.then_some(true),
             ghost_limit: self.ghost_limit_bytes,
@@ -90,14 +72,12 @@ impl DumpOptions<'_> {
 /// Options of a restore.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreOptions<'a> {
-    /// File for the cache of kernel features; on a tmpfs. Needs our patch.
+    /// File for the cache of kernel features; on a tmpfs.
     pub kerndat: Option<&'a Path>,
-    /// Stop tasks without hardware breakpoints, which may take 15 ms. Needs no patch.
+    /// Stop tasks without hardware breakpoints, which may take 15 ms.
     pub no_breakpoints: bool,
     /// Existing process group of the caller's session in which the restored root is to be, if not that of the caller.
     pub group: Option<i32>,
-    /// Pages that the page map says are lazy come from a server that listens at `lazy-pages.socket` in the image folder.
-    pub lazy_pages: bool,
     /// Make established TCP connections again; the network must be as it was.
     pub tcp_established: bool,
     /// Take the file locks that the images list.
@@ -111,16 +91,10 @@ impl RestoreOptions<'_> {
             env.push(("CRIU_KERNDAT", path.into()));
         }
         if self.no_breakpoints {
-            env.extend(no_breakpoints());
+            env.push(("CRIU_NO_BREAKPOINTS", "1".into()));
         }
         env
     }
-}
-
-/// Our patch's switch, and the one by which CRIU's own tests choose this (FI_NO_BREAKPOINTS; the same number in 4.1.1 and 4.2.1). A program goes by
-/// the second if it sees both.
-fn no_breakpoints() -> [(&'static str, OsString); 2] {
-    [("CRIU_NO_BREAKPOINTS", "1".into()), ("CRIU_FAULT", "130".into())]
 }
 
 /// Memory that a dump does not look at.
@@ -135,7 +109,7 @@ pub struct TrustedRange {
 }
 
 impl TrustedRange {
-    /// A piece of shared memory without a file system. Needs our newest patch ([`crate::Features::shared`]).
+    /// A piece of shared memory without a file system.
     pub fn shared(inode: u64) -> Self {
         let id = shared_id(inode);
         Self { pid: 0, start: id, end: id + 1 }

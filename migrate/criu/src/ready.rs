@@ -20,19 +20,15 @@ impl ReadyRestore {
         Self { worker, options, log }
     }
 
-    /// Pid of CRIU in the pid namespace of the caller. What it restores is first its child.
-    pub fn pid(&self) -> i32 {
-        self.worker.pid()
-    }
-
-    /// Restores: the images must be complete now. With `lazy_pages` a server must listen (see [`crate::lazy`]). As [`crate::Criu::restore`] from here.
+    /// Restores: the images must be complete now. As [`crate::Criu::restore`] from here.
     ///
     /// # Errors
     /// As [`crate::Criu::restore`].
-    pub fn go(mut self, lazy_pages: bool, deadline: Duration, on_stage: &mut dyn FnMut(Stage) -> Reply) -> Result<i32, CriuError> {
-        let options = rpc::CriuOpts { lazy_pages: lazy_pages.then_some(true), ..self.options };
-        let response =
-            self.worker.run(rpc::CriuReqType::Restore, options, deadline, on_stage).map_err(|error| error.explain("restore", &self.log))?;
+    pub fn go(mut self, deadline: Duration, on_stage: &mut dyn FnMut(Stage) -> Reply) -> Result<i32, CriuError> {
+        let response = self
+            .worker
+            .run(rpc::CriuReqType::Restore, self.options, deadline, on_stage)
+            .map_err(|error| error.explain("restore", &self.log))?;
         restored_pid(&response)
     }
 }

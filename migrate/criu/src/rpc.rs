@@ -17,8 +17,6 @@ pub enum CriuReqType {
     PageServer = 5,
     /// A notification or the answer to one.
     Notify = 6,
-    /// Ask what CRIU and the kernel can do.
-    FeatureCheck = 9,
     /// Ask for the version.
     Version = 10,
 }
@@ -66,20 +64,6 @@ pub struct CriuPageServerInfo {
     /// Pid of the server.
     #[prost(int32, optional, tag = "3")]
     pub pid: Option<i32>,
-}
-
-/// What to look for in a feature check, and what was found.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct CriuFeatures {
-    /// Soft-dirty page tracking.
-    #[prost(bool, optional, tag = "1")]
-    pub mem_track: Option<bool>,
-    /// userfaultfd as lazy pages need it.
-    #[prost(bool, optional, tag = "2")]
-    pub lazy_pages: Option<bool>,
-    /// Pidfds.
-    #[prost(bool, optional, tag = "3")]
-    pub pidfd_store: Option<bool>,
 }
 
 /// A release.
@@ -132,12 +116,6 @@ pub struct CriuOpts {
     /// Send notifications.
     #[prost(bool, optional, tag = "12")]
     pub notify_scripts: Option<bool>,
-    /// Folder of the parent images, relative to the image folder.
-    #[prost(string, optional, tag = "14")]
-    pub parent_img: Option<String>,
-    /// Pages that did not change since the parent images are left out.
-    #[prost(bool, optional, tag = "15")]
-    pub track_mem: Option<bool>,
     /// The restored root becomes a sibling of the worker.
     #[prost(bool, optional, tag = "26")]
     pub rst_sibling: Option<bool>,
@@ -156,9 +134,6 @@ pub struct CriuOpts {
     /// Seconds that CRIU gives itself to stop the tree.
     #[prost(uint32, optional, tag = "45")]
     pub timeout: Option<u32>,
-    /// Leave pages to a server of ours that listens in the image folder.
-    #[prost(bool, optional, tag = "48")]
-    pub lazy_pages: Option<bool>,
     /// See [`CriuNetworkLockMethod`].
     #[prost(enumeration = "CriuNetworkLockMethod", optional, tag = "64")]
     pub network_lock: Option<i32>,
@@ -168,9 +143,6 @@ pub struct CriuOpts {
     /// Image folder, used if `images_dir_fd` is -1.
     #[prost(string, optional, tag = "68")]
     pub images_dir: Option<String>,
-    /// As for other users than root: among other things, the cache of kernel features lies in `$XDG_RUNTIME_DIR`.
-    #[prost(bool, optional, tag = "67")]
-    pub unprivileged: Option<bool>,
 }
 
 /// From the client.
@@ -185,9 +157,6 @@ pub struct CriuReq {
     /// Answer to a notification.
     #[prost(bool, optional, tag = "3")]
     pub notify_success: Option<bool>,
-    /// For a feature check.
-    #[prost(message, optional, tag = "5")]
-    pub features: Option<CriuFeatures>,
 }
 
 /// Result of a restore.
@@ -233,9 +202,6 @@ pub struct CriuResp {
     /// First error of the log (often a harmless one).
     #[prost(string, optional, tag = "9")]
     pub cr_errmsg: Option<String>,
-    /// Of a feature check.
-    #[prost(message, optional, tag = "8")]
-    pub features: Option<CriuFeatures>,
     /// Of a version request.
     #[prost(message, optional, tag = "10")]
     pub version: Option<CriuVersion>,

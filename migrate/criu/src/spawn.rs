@@ -1,17 +1,13 @@
-//! Starting CRIU with the descriptors that it must inherit, or with a `/run` of its own.
+//! Starting CRIU with the descriptors that it must inherit.
 
-use std::ffi::CString;
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, setns, unshare};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigHandler, Signal, signal};
 
 /// A command for CRIU that reads no configuration file. CRIU would read `/etc/criu/default.conf`, `~/.criu/default.conf` and the file that
@@ -61,19 +57,4 @@ pub(crate) fn with_clocks(command: &mut Command, clocks: &OwnedFd) {
     };
     // SAFETY: the closure runs between fork and exec and only calls setns, which is async-signal-safe; it does not allocate.
     unsafe { command.pre_exec(join) };
-}
-
-/// Runs `command` in a mount namespace of its own where `/run` is the folder `dir`. Needs root.
-pub(crate) fn with_run_folder(command: &mut Command, dir: &Path) -> io::Result<()> {
-    let dir = CString::new(dir.as_os_str().as_bytes()).map_err(io::Error::other)?;
-    let separate = move || {
-        unshare(CloneFlags::CLONE_NEWNS)?;
-        mount(None::<&str>, c"/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
-        mount(Some(dir.as_c_str()), c"/run", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        Ok(())
-    };
-    // SAFETY: the closure runs between fork and exec and only makes system calls with strings made before; C strings are not copied by nix, so
-    // it does not allocate.
-    unsafe { command.pre_exec(separate) };
-    Ok(())
 }

@@ -24,25 +24,28 @@ const SWITCHES: [&str; 7] =
 /// CRIU's largest message; responses are far smaller.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
+/// How to get a suitable CRIU.
+const REMEDY: &str = "install the MOSIX package or tarball, or run `mosixctl build-criu`";
+
 /// Why a request failed.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 pub enum CriuError {
     /// The program did not start.
-    #[error("cannot start CRIU at {program}: {source}; install it or set `programs.criu`")]
+    #[error("cannot start CRIU at {program}: {source}; check `programs.criu`, {}", REMEDY)]
     Start {
         /// Path tried.
         program: PathBuf,
         /// From the system.
         r#source: io::Error,
     },
-    /// Shared libraries are missing.
-    #[error("CRIU at {program} does not start without {}; run: {}", libraries.join(", "), crate::libraries::install_command(libraries))]
-    Libraries {
+    /// The program is not the CRIU with all our patches.
+    #[error("CRIU at {program} {problem}; {}", REMEDY)]
+    Unsuitable {
         /// Path tried.
         program: PathBuf,
-        /// Their names, such as `libnet.so.1`.
-        libraries: Vec<String>,
+        /// What it lacks, as the rest of a sentence.
+        problem: String,
     },
     /// The connection to the worker broke.
     #[error("lost the CRIU worker ({0})")]
@@ -99,7 +102,7 @@ pub enum Stage {
     PostResume,
     /// Any other.
     Other,
-    /// The dump has failed, tasks are still stopped by CRIU. Needs our patch.
+    /// The dump has failed, tasks are still stopped by CRIU.
     DumpFailed,
 }
 
@@ -220,17 +223,7 @@ impl Worker {
 
     /// Sends the request.
     pub(crate) fn ask(&self, kind: rpc::CriuReqType, opts: rpc::CriuOpts) -> Result<(), CriuError> {
-        self.send(&rpc::CriuReq { r#type: kind as i32, opts: Some(opts), notify_success: None, features: None })
-    }
-
-    /// Asks what CRIU and the kernel can do.
-    pub(crate) fn ask_features(&self, features: rpc::CriuFeatures) -> Result<(), CriuError> {
-        self.send(&rpc::CriuReq {
-            r#type: rpc::CriuReqType::FeatureCheck as i32,
-            opts: None,
-            notify_success: None,
-            features: Some(features),
-        })
+        self.send(&rpc::CriuReq { r#type: kind as i32, opts: Some(opts), notify_success: None })
     }
 
     /// Answers notifications until the response comes.
@@ -255,12 +248,7 @@ impl Worker {
                 };
                 // It waited for us.
                 deadline += asked.elapsed();
-                self.send(&rpc::CriuReq {
-                    r#type: rpc::CriuReqType::Notify as i32,
-                    opts: None,
-                    notify_success: Some(go_on),
-                    features: None,
-                })?;
+                self.send(&rpc::CriuReq { r#type: rpc::CriuReqType::Notify as i32, opts: None, notify_success: Some(go_on) })?;
                 continue;
             }
             // It has let go of everybody.

@@ -1,6 +1,6 @@
 //! A restore that was started early and waits, while its memory is filled from outside.
 //!
-//! Needs a CRIU with our `premem` patch; `patches/0008-premem.patch` (criu/premem.c) holds the protocol, of which this is the client. The waiting
+//! `patches/0008-premem.patch` (criu/premem.c) holds the protocol, of which this is the client. The waiting
 //! CRIU owns regions of anonymous memory. Whoever holds their addresses writes into them with process_vm_writev(2); `go` then turns them into
 //! the restored processes' memory. Until `go` nothing of the process exists: dropping this value ends CRIU and leaves nothing.
 
@@ -75,7 +75,7 @@ impl WaitingRestore {
     /// Frees pages of a region.
     ///
     /// # Errors
-    /// The range is not inside one region, or this CRIU lacks [`crate::Features::lazy`].
+    /// The range is not inside one region.
     pub fn empty(&self, pid: i32, start: u64, length_bytes: u64) -> Result<u64, CriuError> {
         self.order(format!("empty {pid} {start:x} {length_bytes:x}").as_bytes())
     }
@@ -83,7 +83,7 @@ impl WaitingRestore {
     /// Gives up the regions of a process that has ended. Returns how many there were.
     ///
     /// # Errors
-    /// This CRIU lacks our newest patch ([`crate::Features::shared`]).
+    /// CRIU does not answer.
     pub fn drop_regions(&self, pid: i32) -> Result<u64, CriuError> {
         self.order(format!("drop {pid}").as_bytes())
     }
@@ -92,7 +92,7 @@ impl WaitingRestore {
     /// it can be opened through `/proc` and filled. `name` and `sealing` are as for memfd_create(2).
     ///
     /// # Errors
-    /// There is one already, or this CRIU lacks our newest patch ([`crate::Features::shared`]).
+    /// There is one already.
     pub fn add_shared(&self, inode: u64, sealing: bool, name: &[u8]) -> Result<u64, CriuError> {
         let order = format!("shared {} {} ", crate::shared_id(inode), u8::from(sealing));
         self.order(&[order.as_bytes(), name].concat())

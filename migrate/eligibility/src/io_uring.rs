@@ -152,10 +152,10 @@ pub fn may_enter(tid: i32, [fd, to_submit, _, flags, ..]: [u64; 6]) -> bool {
     flags as u32 & !GETEVENTS == 0 && procfs::fdinfo(tid, fd as i32).is_ok_and(|info| only_controls_epoll(&info, to_submit as u32))
 }
 
-/// `fdinfo` lists the waiting entries, because a restored ring always has an index array. Older kernels print the number of an operation.
+/// `fdinfo` lists the waiting entries, because a restored ring always has an index array.
 fn only_controls_epoll(info: &str, to_submit: u32) -> bool {
     let (Some(head), Some(tail)) = (number::<u32>(info, "SqHead"), number::<u32>(info, "SqTail")) else { return false };
-    let is_control = |line: &&str| line.contains(" opcode:EPOLL") && !line.contains("EPOLL_WAIT") || line.contains(" opcode:29,");
+    let is_control = |line: &&str| line.contains(" opcode:EPOLL") && !line.contains("EPOLL_WAIT");
     let controls = info.lines().filter(is_control).filter(|line| line.contains(" flags:0,")).count();
     let waiting = tail.wrapping_sub(head);
     head <= MAX_OPERATIONS && to_submit <= waiting && controls == waiting as usize
@@ -189,8 +189,8 @@ mod tests {
             let info = IDLE.replace("SqTail:\t2", "SqTail:\t4") + "    2: opcode:EPOLL, fd:3, flags:0, off:5\n" + second;
             only_controls_epoll(&info, to_submit)
         };
-        assert!(may_run("    3: opcode:29, fd:3, flags:0, off:6\n", 2));
-        assert!(!may_run("    3: opcode:29, fd:3, flags:0, off:6\n", 3), "another thread may add one");
+        assert!(may_run("    3: opcode:EPOLL, fd:3, flags:0, off:6\n", 2));
+        assert!(!may_run("    3: opcode:EPOLL, fd:3, flags:0, off:6\n", 3), "another thread may add one");
         for other in ["", "    3: opcode:OPENAT, fd:3, flags:0, off:0\n", "    3: opcode:EPOLL_WAIT, fd:3, flags:0, off:0\n"] {
             assert!(!may_run(other, 1), "{other}");
         }

@@ -11,7 +11,6 @@ pub const MAX_SERVED_MOUNTS: usize = 6;
 
 /// Why a process cannot be moved.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JudgeError {
     /// The process cannot be examined.
     #[error(transparent)]

@@ -10,10 +10,7 @@
 //! * [`calls`] says which system calls a process may make away from home.
 //!
 //! Causes of the manual's limits: a stub is 64-bit code, has one thread, and needs a tracer; an AppArmor profile may forbid it. Terminals attach to tmux and screen through
-//! passed descriptors. Before Linux 6.7, finding the used pages of a huge mapping is too slow. The kernel does not show earlier use of System V semaphores, nor in Linux 6.1
-//! that an eventfd is a semaphore. The check of a group compares its mappings with those of all processes.
-
-pub use mosix_attributes::{amx, cpu};
+//! passed descriptors. The kernel does not show earlier use of System V semaphores. The check of a group compares its mappings with those of all processes.
 
 pub mod batch;
 pub mod calls;

@@ -9,7 +9,7 @@
 //! job 2: seat ── its server ══ file stream ══════════════════ its descriptions
 //! ```
 //!
-//! The stream begins with a question about [`STREAM`]. [`Request`]s and [`Reply`]s follow.
+//! The stream begins with [`What::Environment`]. [`Request`]s and [`Reply`]s follow.
 
 use mosix_model::MigrationId;
 use serde::{Deserialize, Serialize};
@@ -18,9 +18,6 @@ pub use crate::holder::environment::Environment;
 pub use crate::holder::environment::seat::Seat;
 pub use crate::holder::order::output_probe::OutputProbe;
 use crate::protocol::{Answer, What};
-
-/// With [`What::Poll`], as the first question on a file stream: the stream is that of an environment. There is no answer.
-pub const STREAM: u16 = u16::MAX - 2;
 
 /// The number of a job in its environment, which the holder chooses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,7 +30,6 @@ impl JobId {
 
 /// From the holder. Each gets an [`Answer`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Request {
     /// Its number, for the answer.
     pub id: u64,
@@ -45,7 +41,6 @@ pub struct Request {
 
 /// What home is to do for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Step {
     /// A question about no description.
     Ask(What),
@@ -60,8 +55,7 @@ pub enum Step {
 }
 
 /// From home.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "nearly all replies are answers")]
 pub enum Reply {
     /// As on any file stream.

@@ -61,7 +61,6 @@ pub use home::shared_descriptors::calls::{execute, is_same_file};
 pub use home::shared_descriptors::gate::OpenGate;
 pub use home::shared_descriptors::originals::{Originals, is_local};
 pub use protocol::{Answer, Ask, Placed, What};
-pub use sys::is_same as is_same_description;
 
 /// A thread that panicked leaves nothing half done here.
 fn lock<T>(shared: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 
 pub use mosix_protocol::agent::Placed;
 use mosix_protocol::agent::{self, ProtocolError};
+use mosix_protocol::local::MoveError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::memory::MemoryCall;
@@ -18,19 +19,10 @@ use crate::trees::protocol::{Call, Outcome, PUSHED, Space, User};
 pub const CHUNK_BYTES: u32 = 256 << 10;
 /// Most descriptions that are cached in one guest: the versions of all of them fit into a message.
 pub const MAX_CACHED: usize = 1000;
-/// Beside the access mode of a served description: its contents may be cached, for home answers [`What::LockAndCheck`], [`What::Check`] and
-/// [`What::AwaitChange`]. An older node does not look at it, and asks for everything.
-pub const CACHED: i32 = 1 << 30;
-/// Beside the access mode, too: writes may be acknowledged before home has done them. An older node has them wait.
-pub const WRITE_BEHIND: i32 = 1 << 29;
-/// Beside the access mode, and only in offers to home itself: the file is in one of the folders that guests see on every node.
-pub const IN_HOME_TREE: i32 = 1 << 28;
 /// Most files of one guest whose locks are delegated at a time. Each takes one of the fanotify groups that the kernel allows a user.
 pub const MAX_DELEGATIONS: usize = 4;
 /// Stands for the description in questions that are about none.
 pub const NO_FILE: u16 = u16::MAX;
-/// With [`What::Poll`]: all later questions concern the job to which home has offered this stream's seat.
-pub const NEXT_JOB: u16 = u16::MAX - 1;
 /// Longest message.
 pub const MAX_MESSAGE_BYTES: usize = CHUNK_BYTES as usize + 1024;
 
@@ -63,7 +55,7 @@ pub enum What {
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// The guest has moved its position and then let go of the file, or will be frozen. [`Done::Offset`]; from an older home, [`Done::Nothing`].
+    /// The guest has moved its position and then let go of the file, or will be frozen. Answered with [`Done::Offset`].
     Move(Jump),
     /// [`Done::Stat`].
     Stat,
@@ -88,7 +80,7 @@ pub enum What {
     Lock(Lock),
     /// Who has a lock that conflicts with this one: [`Done::Holder`].
     TestLock(Lock),
-    /// What poll(2) says: [`Done::Events`]. About no description: [`Done::Nothing`] from a home that knows [`What::Delegation`], `EBADF` from an older one.
+    /// What poll(2) says: [`Done::Events`].
     Poll,
     /// Answered with [`Done::Events`] when one of these events has come, or after a while.
     Await {
@@ -135,6 +127,10 @@ pub enum What {
     As(User, UserCall),
     /// As [`Self::Tree`], but the answer may be [`Done::Cached`].
     Cached(Offer, User, Box<Call>),
+    /// All later questions concern the job to which home has offered this stream's seat. About no description.
+    NextJob,
+    /// As the first question: the stream is that of an [environment](crate::environment). There is no answer.
+    Environment,
 }
 
 /// A call on a served description for which the kernel checks the caller.
@@ -224,7 +220,7 @@ pub enum Place {
     Here(Option<Jump>),
     /// There; the description's position stays.
     At(u64),
-    /// At the end of the file; the description's position stays. For writes to a home that [appends](crate::trees::protocol::APPENDS).
+    /// At the end of the file; the description's position stays. For writes.
     End,
 }
 
@@ -276,7 +272,7 @@ impl Lock {
 }
 
 /// How it went: the kernel's error number if it did not.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
     /// Of the question.
     pub id: u64,
@@ -285,7 +281,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Makes later answers wait until the guest has got the signals and input up to a [mark](agent::extension::Extension::Mark).
+    /// Makes later answers wait until the guest has got the signals and input up to a [mark](agent::ToAgent::Mark).
     #[must_use]
     pub fn mark(mark: u64) -> Self {
         Self { id: PUSHED, result: Ok(Done::Offset(mark)) }
@@ -299,7 +295,7 @@ impl Answer {
 }
 
 /// What came of a question.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Done {
     /// Just done.
     Nothing,
@@ -327,6 +323,8 @@ pub enum Done {
     Space(Space),
     /// As [`Self::Tree`], with contents for the [node's cache](crate::node_cache), or from it.
     Cached(Outcome, Contents),
+    /// Why the guest's locks cannot be [handed over](crate::Orders::hand_over_locks).
+    Unmovable(MoveError),
 }
 
 /// How often others have changed the cached files.

@@ -8,8 +8,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use mosix_sys::fd_table;
 use rustix::fs::{Mode, OFlags, openat};
 
-pub use mosix_sys::sys::is_same_description as is_same;
-
 /// Takes a write lease and gives it back. `EAGAIN` if the file has another description.
 pub(crate) fn try_write_lease(file: BorrowedFd<'_>) -> io::Result<()> {
     try_lease(file, libc::F_WRLCK)
@@ -64,7 +62,7 @@ pub(crate) fn quota(file: BorrowedFd<'_>, kind: libc::c_int, id: u32) -> rustix:
     Ok(limit.map(|blocks| Quota { limit_bytes: blocks.saturating_mul(BLOCK_BYTES), used_bytes }))
 }
 
-/// The number of dirty pages of a file, by cachestat(2). Needs Linux 6.5, and the right to write the file.
+/// The number of dirty pages of a file, by cachestat(2). Needs the right to write the file.
 pub(crate) fn dirty_pages(file: BorrowedFd<'_>) -> io::Result<u64> {
     const SYS_CACHESTAT: libc::c_long = 451;
     // `struct cachestat_range` for the whole file, and `struct cachestat`.

@@ -40,7 +40,7 @@ pub(crate) struct Environment {
 impl Environment {
     /// Starts the server, and connects it to `home` in the name of its first job.
     fn start((host, home, stamp): (&Rc<Host>, &str, MigrationId), kind: Kind) -> Result<Rc<Self>> {
-        let (server, stream, ending) = Server::start(&host.node.agent_program, &kind.trees, &host.node.config.state_dir)?;
+        let (server, stream, ending) = Server::start(&host.node.programs.agent(), &kind.trees, &host.node.config.state_dir)?;
         let (_alive, dropped) = oneshot::channel();
         let environment = Rc::new(Self { kind, id: stamp.group, server, seats: RefCell::default(), is_open: true.into(), _alive });
         let (connection, own) = (relay::connect(host.clone(), home.to_owned(), stamp, stream), Rc::downgrade(&environment));

@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_commit::MigrationId;
-use mosix_files::protocol::CACHED;
-use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{FromAgent, Setup, Site, Trees};
 use mosix_runtime::agent::{Agent, OwnFiles};
 use tokio::sync::mpsc;
@@ -62,14 +60,14 @@ impl Seat {
         let (own_trees, job, jobs) = (trees.clone(), Some(job).into(), 1.into());
         let seat =
             Rc::new(Self { id: stamp.group, trees: own_trees, environment: environment.clone().into(), job, jobs, is_idle, has_ended });
-        let (own, program) = (seat.clone(), &host.node.agent_program);
+        let (own, program) = (seat.clone(), &host.node.programs.agent());
         let on_news = async move |news| own.pass_on(news).await;
         let (agent, files) = match environment {
             Some(environment) => {
                 let (agent, files) = Agent::start_in(environment.add(&seat)?, program, on_news)?;
                 seat.begin(&agent, stamp, (site, setup, trees)).map(|()| (agent, files))?
             }
-            None => Agent::start_at(Some(site), program, setup, trees, own_files, on_news)?,
+            None => Agent::start(Some(site), program, setup, trees, own_files, on_news)?,
         };
         if let Some(files) = files {
             let (connection, own) = (relay::connect(host.clone(), home.to_owned(), stamp, files), seat.clone());
@@ -114,7 +112,7 @@ impl Seat {
     async fn pass_on(&self, news: Option<FromAgent>) {
         self.has_ended.update(|has_ended| has_ended || news.is_none());
         let Some(job) = self.job.borrow().clone() else { return };
-        if matches!(&news, Some(FromAgent::Data { id: extension::CHANNEL, bytes }) if Extension::decode(bytes) == Some(Extension::Idle)) {
+        if news == Some(FromAgent::Idle) {
             self.is_idle.set(true);
         }
         let is_last = self.is_idle.get() && news == Some(FromAgent::Empty);
@@ -140,7 +138,7 @@ impl Seat {
 pub(crate) fn may_share(setup: &Setup, trees: &Trees) -> bool {
     let has_datagrams = !setup.datagrams.sockets.is_empty() || !setup.datagrams.others.is_empty();
     let has_names = has_datagrams || !setup.listeners.is_empty() || setup.channels.iter().any(|one| one.place.is_some());
-    let has_locks = setup.served.iter().any(|file| file.access & CACHED != 0);
+    let has_locks = setup.served.iter().any(|file| file.cached);
     !trees.folders.is_empty() && setup.network.is_none() && !has_names && !has_locks
 }
 

@@ -28,11 +28,11 @@ use migration::order::Goal;
 pub use migration::order::{MoveOrder, Spent};
 pub use migration::rebuild::{receive_body, receive_page_stream};
 use migration::recent::Recent;
+use mosix_api::control::Moved;
 use mosix_attributes::amx;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{self, Facts, Fingerprint};
-use mosix_eligibility::io_uring;
 use mosix_eligibility::judging::{JudgeError, judge_closely, parent_of};
 use mosix_model::{Features, Figures, NodeId, Request, Terms};
 use mosix_protocol::clock::Lead;
@@ -45,7 +45,6 @@ use mosix_runtime::trees::Comparisons;
 use mosix_runtime::watched::Watched;
 use mosix_sys::hold::Hold;
 use mosix_transfer::failure::classify;
-use mosix_wire::control::Moved;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
 pub use processes::kills::serve as serve_kills;
 pub use processes::orphans::replace_root;
@@ -141,8 +140,6 @@ pub struct Info {
     pub(crate) needs: Features,
     /// Lead of the guest's clocks over home's.
     pub(crate) clock_lead: Lead,
-    /// Those of the shim that holds the group.
-    pub(crate) holder: mosix_wire::capabilities::Capabilities,
     pub(crate) moves: u32,
     pub(crate) moving: bool,
     /// The root is stopped.
@@ -186,8 +183,7 @@ impl Deputy {
     /// The state of member `pid` as reported to `mosixd`.
     pub fn state_of(&self, pid: i32) -> Process {
         let info = self.info.borrow();
-        let has_own_state = pid != info.root && info.holder.has(mosix_wire::capabilities::Capability::ChildStops);
-        Process { stopped: if has_own_state { info.stopped_children.contains(&pid) } else { info.stopped }, ..self.state() }
+        Process { stopped: if pid == info.root { info.stopped } else { info.stopped_children.contains(&pid) }, ..self.state() }
     }
 
     /// The same for a member that stops with the root.
@@ -389,11 +385,6 @@ pub fn has(home: &Home, stamp: MigrationId) -> bool {
     deputy_of(home, stamp).is_ok()
 }
 
-/// Whether this shim has the deputy of a group. That of a shim of an older release does not know post-copy.
-pub fn has_group(home: &Home, group: u64) -> bool {
-    has(home, MigrationId { group, epoch: 0 })
-}
-
 fn deputy_of(home: &Home, stamp: MigrationId) -> Result<mpsc::Sender<Event>> {
     let deputies = home.deputies.borrow();
     let deputy = deputies.values().find(|deputy| deputy.info.borrow().group == stamp.group).map(|deputy| deputy.events.clone());
@@ -423,9 +414,6 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         move || Hold::find(pid).filter(|hold| hold.precedes_program() || hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
     let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
-    if !home.node.criu.features().is_ok_and(|criu| criu.io_uring()) && plan.members().any(|member| io_uring::is_used_by(member.pid)) {
-        bail!("{} (process {pid}) stays here: it has an io_uring, and this node's CRIU lacks the patch for it", facts.comm);
-    }
     // The dump checks this too, but only after the memory has been copied. A held job has not run yet.
     if amx::is_available() && placed.is_none() {
         let members: Vec<i32> = plan.members().map(|member| member.pid).collect();
@@ -456,7 +444,6 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         share: Share::default(),
         needs: home.node.features,
         clock_lead: Lead::at_home(plan.root.pid).context("cannot read the clocks of the process")?,
-        holder: Default::default(),
         moves: 0,
         is_frozen: false,
         packet_filter: None,

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosix_protocol::agent::ToAgent;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::peer::ToHolder;
 use mosix_protocol::sender::Sender;
 use mosix_runtime::signal_queue::SignalQueue;
@@ -70,9 +69,9 @@ impl Downlink {
     }
 
     /// See [`Sender::send_pair`].
-    pub(crate) fn send_stamped(&self, stamp: Extension, message: &ToHolder) {
+    pub(crate) fn send_stamped(&self, stamp: ToAgent, message: &ToHolder) {
         self.note(message);
-        self.messages.send_pair(&ToHolder::Agent(stamp.into()), message);
+        self.messages.send_pair(&ToHolder::Agent(stamp), message);
     }
 
     fn note(&self, message: &ToHolder) {
@@ -86,7 +85,7 @@ impl Downlink {
     fn mark(&self) -> Option<u64> {
         if self.is_unmarked.take() {
             self.last_mark.update(|mark| mark + 1);
-            self.messages.send(&ToHolder::Agent(Extension::Mark(self.last_mark.get()).into()));
+            self.messages.send(&ToHolder::Agent(ToAgent::Mark(self.last_mark.get())));
         }
         Some(self.last_mark.get()).filter(|mark| *mark > 0)
     }
@@ -96,7 +95,7 @@ impl Downlink {
 pub(crate) struct Collector {
     deputy: mpsc::Sender<Event>,
     shortcut: Rc<DataPath>,
-    /// The link and its epoch, while the group is at rest on a holder that knows marks.
+    /// The link and its epoch, while the group is at rest.
     link: RefCell<(Weak<Downlink>, u32)>,
 }
 

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use mosix_api::checkpoint::{Content, MAPPED_PREFIX, Manifest};
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::{Timens, Timespec};
 use mosix_criu::images::{fpu, mapped, unnamed, written};
-use mosix_wire::checkpoint::{Content, MAPPED_PREFIX, Manifest};
 use nix::libc;
 use nix::time::ClockId;
 use tempfile::TempDir;

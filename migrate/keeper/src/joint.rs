@@ -25,7 +25,6 @@ use crate::{Place, Site, answer, keep, save};
 /// Takes the place of a [`crate::Task`] on standard input.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum JointTask {
     /// Examines the running job with these roots.
     Examine(Vec<i32>),
@@ -43,7 +42,6 @@ pub enum JointTask {
 
 /// A line of JSON to a task that waits at a barrier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Step {
     /// Continue to the next barrier.
     Proceed,

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::format::clean;
+use mosix_api::jobs::{Bytes, JobRow};
+use mosix_api::procedure::Procedure;
 use mosix_attributes::{Attribute, Cpus};
 use mosix_criu::freezer::enter_or_gone;
 use mosix_sys::procfs;
-use mosix_wire::format::clean;
-use mosix_wire::jobs::{Bytes, JobRow};
-use mosix_wire::procedure::Procedure;
 use nix::sys::signal::SigSet;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid, setsid};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,6 @@ const MAX_COMMAND_CHARS: usize = 200;
 
 /// Starts a job as the caller, on the caller's node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Start {
     /// The program and its arguments.
     pub words: Vec<Bytes>,

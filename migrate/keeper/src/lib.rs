@@ -16,6 +16,7 @@
 //! `mosixd` coordinates. Each [`Task`] runs in a process of its own, which may be in the job's PID namespace, and outlives the daemon.
 
 pub mod archive;
+pub mod copy;
 pub mod images;
 pub mod joint;
 pub mod keep;
@@ -36,7 +37,6 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use mosix_protocol::local::MoveError;
 use mosix_transfer::failure::classify;
 pub use place::Place;
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ pub struct Site {
     pub output_bytes: u64,
 }
 
-/// A line of JSON on standard input, as a pair with its [`Place`]. The answer is one on standard output: a `Result` whose error is an encoded [`MoveError`].
+/// A line of JSON on standard input, as a pair with its [`Place`]. The answer is one on standard output: a `Result` whose error is a [`MoveError`](mosix_protocol::local::MoveError).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Task {
     /// Returns the [`layout::Layout`] of a running job.
@@ -120,6 +120,6 @@ fn read_and_run() -> Result<()> {
 
 /// The daemon may have gone.
 fn answer<T: Serialize>(result: Result<T>) {
-    let line = result.and_then(|value| Ok(serde_json::to_value(value)?)).map_err(|error| MoveError::encode(&classify(&error)));
+    let line = result.and_then(|value| Ok(serde_json::to_value(value)?)).map_err(|error| classify(&error));
     let _ = writeln!(std::io::stdout(), "{}", serde_json::json!(line));
 }

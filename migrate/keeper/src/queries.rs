@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::procedure::Procedure;
+use mosix_api::control::{Reply, Request};
+use mosix_api::procedure::Procedure;
 use serde::{Deserialize, Serialize};
 
 /// Asks whether the node may be about to shut down: it has been evicted or drained, or its daemon is stopping.
@@ -28,7 +28,6 @@ impl Procedure for ListUncollected {
 /// Results that have not reached their users, by the names of their jobs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Uncollected {
     /// The directories of this node's jobs that have not been fetched.
     pub directories: BTreeMap<String, Vec<PathBuf>>,

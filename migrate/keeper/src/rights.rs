@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use mosix_api::format::clean;
 use mosix_sys::procfs;
-use mosix_wire::format::clean;
 use nix::fcntl::AtFlags;
 use nix::unistd::{AccessFlags, Gid, Uid, User, faccessat, getgrouplist, setfsgid, setfsuid};
 use rustix::thread::set_thread_groups;

@@ -15,7 +15,7 @@ use crate::shell;
 /// Programs that serve a session, and have no work of their own to lose.
 const LAUNCHERS: &str = "sshd sshd-* tmux screen screen-* mosh-server login agetty su sudo runuser cron crond atd systemd systemd-* init \
     dbus-* ssh-agent gpg-agent xterm konsole gnome-terminal*";
-const OURS: &str = "mosixd mosixctl mosix-shim mosix-agent mosix-lab criu criu-plain";
+const OURS: &str = "mosixd mosixctl mosix-shim mosix-agent mosix-lab criu";
 /// Where distributions install launchers.
 const SYSTEM: [&str; 7] = ["/usr/bin", "/usr/sbin", "/usr/lib", "/usr/libexec", "/bin", "/sbin", "/lib"];
 /// systemd starts any other service again after a reboot.

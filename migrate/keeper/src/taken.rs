@@ -5,17 +5,17 @@
 //! | `taken/N.history` | its [`History`] |
 //! | `taken/N.backing` | whether another copy exists |
 //! | `taken/N.download` | the token and manifest of the last download, until a [`Fetched`] confirms it |
-//! | `images/taken-N.history` | the history in a handover; older releases ignore it |
+//! | `images/taken-N.history` | the history in a handover |
 //! | `images/taken-N.undo` | the manifest of a copy that has arrived, until the job runs |
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use crate::copy::{Bundle, History, Manifest, Rule, Tree, User};
 use anyhow::{Context, Result, ensure};
-use mosix_copy::{Bundle, History, Manifest, Rule, Tree, User};
-use mosix_wire::jobs::Taken;
-use mosix_wire::procedure::Procedure;
+use mosix_api::jobs::Taken;
+use mosix_api::procedure::Procedure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -24,12 +24,8 @@ use crate::layout::Layout;
 use crate::results::Results;
 use crate::store::{Folder, Record};
 
-/// The upper half of the tokens of a `mosixctl` that sends [`Fetched`]. Those of older releases are all random.
-const CONFIRMING: u64 = 0x6d6f_7378;
-
 /// Reports that a download is unpacked and on disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Fetched {
     /// The job's name.
     pub job: String,
@@ -39,13 +35,6 @@ pub struct Fetched {
     pub directories: Vec<(PathBuf, bool)>,
 }
 
-impl Fetched {
-    /// Starts without directories, and derives the token from a random number.
-    pub fn new(job: &str, random: u64) -> Self {
-        Self { job: job.to_owned(), token: (CONFIRMING << 32) | (random >> 32), directories: Vec::new() }
-    }
-}
-
 impl Procedure for Fetched {
     const NAME: &'static str = "fetched";
     type Output = ();
@@ -53,7 +42,6 @@ impl Procedure for Fetched {
 
 /// Removes an ended job even if it has unfetched results. Returns their directories, which stay.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ForceRemove {
     /// The job's name.
     pub job: String,
@@ -169,7 +157,7 @@ impl<'a> Directory<'a> {
         if let Some(manifest) = load::<Manifest>(&self.image("undo"))?
             && let Some((archive, _)) = self.saved()?
         {
-            archive.user(self.owner()).run(|| mosix_copy::remove(&self.tree(), &manifest))?;
+            archive.user(self.owner()).run(|| crate::copy::remove(&self.tree(), &manifest))?;
         }
         Ok(())
     }
@@ -184,13 +172,8 @@ impl<'a> Directory<'a> {
         let history = self.history()?;
         let user = User::new(self.owner(), history.groups.as_deref());
         let file = File::create(to)?;
-        let bundle = user.run(|| mosix_copy::pack(&self.tree(), history, file, limit))?;
+        let bundle = user.run(|| crate::copy::pack(&self.tree(), history, file, limit))?;
         store(&self.file("download"), &(token, bundle.manifest()))
-    }
-
-    /// Records the end of a download from an ended job. An older `mosixctl` reports nothing more.
-    pub fn mark_downloaded(self, token: u64) -> Result<()> {
-        if token >> 32 == CONFIRMING { Ok(()) } else { self.mark_fetched(token, false) }
     }
 
     /// Records a [`Fetched`].
@@ -224,8 +207,8 @@ impl<'a> Directory<'a> {
     /// Deletes it if each of its files has a verified copy, and no process uses it.
     pub fn remove_if_redundant(self) -> Result<()> {
         if let Backing::Verified(manifest) = self.backing()?
-            && !mosix_copy::is_in_use(self.path())
-            && self.user()?.run(|| mosix_copy::remove(&self.tree(), &manifest))?
+            && !crate::copy::is_in_use(self.path())
+            && self.user()?.run(|| crate::copy::remove(&self.tree(), &manifest))?
         {
             self.set_backing(&Backing::Removed)?;
         }

@@ -1,7 +1,7 @@
 //! What the guest has bound, and when home may have a port back.
 //!
 //! A port of datagrams is free when its last socket is closed. One of TCP may still have connections, which came in while somebody listened there: home then
-//! steers only these. A home that cannot do so steers the whole port until they have ended.
+//! steers only these.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -145,7 +145,7 @@ impl Diversion {
     /// Carries frames between home and the group, until the stream ends. Steers what the guest binds meanwhile.
     pub async fn relay<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S, valve: &Valve, trust: Arc<Trust>) -> io::Result<Traffic> {
         let told = Told { surroundings: self.offered.load(Ordering::Relaxed), ..Told::default() };
-        let near = Near { diversion: self, told: Mutex::new(told), answer: Mutex::new(Some(Note::Beat)) };
+        let near = Near { diversion: self, told: Mutex::new(told), answer: Mutex::default() };
         let fast = Fast::new(trust, Role::Caller, &self.tap, Site::default(), Duration::ZERO);
         relay(&self.tap, &near, &fast, stream, valve).await
     }
@@ -328,9 +328,6 @@ mod tests {
 
     /// With a device in a network namespace of its own, by which home has this address.
     fn with_wire(kind: libc::c_int, address: &'static str, test: impl FnOnce(std::fs::File, Diversion) + Send + 'static) {
-        if !crate::is_supported() {
-            return println!("skipped: {}", NetworkError::Old);
-        }
         let in_namespace = move || {
             if unshare(CloneFlags::CLONE_NEWNET).is_err() {
                 return println!("skipped: no right to make a network namespace");

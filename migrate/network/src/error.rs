@@ -5,7 +5,6 @@ use std::io;
 /// Something about the network of a guest could not be done. Nothing is left half done, unless the error says so.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NetworkError {
     /// The kernel refused something.
     #[error("{doing} failed: {source}")]
@@ -33,9 +32,6 @@ pub enum NetworkError {
         /// What the kernel or the loader said, one line.
         why: String,
     },
-    /// The kernel lacks links for programs that look at packets (tcx).
-    #[error("that needs a kernel with tcx (Linux 6.6, or a backport)")]
-    Old,
     /// There is a bound for everything.
     #[error("there is no room for {what} (at most {most})")]
     Full {

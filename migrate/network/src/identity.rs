@@ -73,8 +73,6 @@ struct Events {
     /// Whether ports are free again.
     looked_at: Instant,
     slice: PortSlice,
-    /// Home understands [`Note::Released`].
-    can_release: bool,
 }
 
 impl Identity {
@@ -158,7 +156,7 @@ impl Identity {
             mtu_bytes: spec.mtu_bytes,
             tap,
             exits: Exits::new(),
-            events: Mutex::new(Events { ring, binds: Binds::default(), looked_at: Instant::now(), slice: spec.ports, can_release: false }),
+            events: Mutex::new(Events { ring, binds: Binds::default(), looked_at: Instant::now(), slice: spec.ports }),
             taken: Mutex::new(Taken::of(&mut ebpf)?),
             rest: Mutex::default(),
             _links: [to_home, from_home],
@@ -179,15 +177,14 @@ impl End for Identity {
     fn tell(&self, to: &mut Vec<u8>) {
         self.tap.lanes().renew();
         let mut events = self.events();
-        let Events { ring, binds, looked_at, slice, can_release } = &mut *events;
+        let Events { ring, binds, looked_at, slice } = &mut *events;
         while let Some(item) = ring.next() {
             if let Some(note) = from_bytes(&item).and_then(|bound| note(&bound, binds)) {
                 wire::put(&note, to);
             }
         }
         let (live, ports) = (|| within(self.namespace.clone(), sockets::live), binds.unbound_ports(*slice));
-        if *can_release
-            && !ports.is_empty()
+        if !ports.is_empty()
             && let Ok(sockets) = live()
         {
             ports.into_iter().filter_map(|port| release(port, &sockets)).for_each(|note| wire::put(&note, to));
@@ -195,8 +192,7 @@ impl End for Identity {
         if binds.is_fading() && looked_at.elapsed() >= LOOK {
             *looked_at = Instant::now();
             // Not known is not news.
-            let connections = if *can_release { live() } else { self.unfinished() };
-            connections.iter().flat_map(|connections| binds.faded(connections)).for_each(|note| wire::put(&note, to));
+            live().iter().flat_map(|connections| binds.faded(connections)).for_each(|note| wire::put(&note, to));
         }
         drop(events);
         self.exits.begun().into_iter().for_each(|flow| wire::put(&Note::Spoke { flow }, to));
@@ -215,7 +211,6 @@ impl End for Identity {
                     tracing::warn!("a guest may bind ports that are taken at home: {error}");
                 }
             }
-            Note::Beat => self.events().can_release = true,
             Note::There { flow, place } => self.exits.answered(&flow, place),
             Note::Moved(surroundings) => {
                 let (namespace, index, mtu_bytes) = (self.namespace.clone(), self.tap.index(), self.mtu_bytes);

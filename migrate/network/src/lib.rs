@@ -55,7 +55,6 @@ pub use fast::{Role, Trust};
 pub use flow::{Flow, PortSlice, Protocol};
 pub use identity::{Identity, IdentitySpec};
 pub use outlook::{Network, Surroundings};
-pub use programs::is_supported;
 pub use relay::Traffic;
 pub use shortcut::Shortcut;
 pub use steering::{NO_GUESTS_PORTS, Options, Steering};

@@ -26,22 +26,8 @@ static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
 /// How often an interrupted check of a program is repeated.
 const MOST_REPEATS: u32 = 20;
 
-/// Whether sockets can move on this kernel, which needs tcx. With that an attached program is a descriptor, and ends with its daemon. Without, it stays on
-/// the interface after a crash, and is removed by numbers that another program may have.
-pub fn is_supported() -> bool {
-    // Only EINVAL says that the kernel does not know the hook. Other errors, such as a lack of privileges, are reported when a program is loaded.
-    static HAS_TCX: LazyLock<bool> = LazyLock::new(|| match SchedClassifier::query_tcx("lo", TcAttachType::Ingress) {
-        Err(ProgramError::SyscallError(error)) => error.io_error.kind() != ErrorKind::InvalidInput,
-        _ => true,
-    });
-    *HAS_TCX
-}
-
 /// Loads an object and those of its programs that look at packets.
 pub(crate) fn load(object: &[u8], names: &[&str]) -> Result<Ebpf, NetworkError> {
-    if !is_supported() {
-        return Err(NetworkError::Old);
-    }
     let mut ebpf = LOADER.lock().unwrap_or_else(PoisonError::into_inner).load(object).map_err(NetworkError::bpf("loading them"))?;
     for name in names {
         let program = classifier(&mut ebpf, name)?;
@@ -67,7 +53,7 @@ pub(crate) fn verified(mut load: impl FnMut() -> Result<(), ProgramError>) -> Re
 /// Attaches a program to an interface of the thread's network namespace, for as long as the result lives.
 pub(crate) fn attach(ebpf: &mut Ebpf, name: &str, interface: &str, direction: TcAttachType) -> Result<SchedClassifierLink, NetworkError> {
     let program = classifier(ebpf, name)?;
-    // Without the option, aya chooses by the version number.
+    // A link of tcx is a descriptor, so it ends with its daemon. Without the option, aya chooses by the version number.
     let attached = program.attach_with_options(interface, direction, TcAttachOptions::TcxOrder(LinkOrder::default()));
     attached.and_then(|link| program.take_link(link)).map_err(NetworkError::bpf("attaching them"))
 }

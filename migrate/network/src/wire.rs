@@ -41,8 +41,6 @@ pub(crate) enum Note {
         flows: Vec<Flow>,
     },
     /// Nothing is to be said, and the sender is there. On direct ways only, where nobody else would notice.
-    ///
-    /// A home that understands [`Note::Released`] also begins each tunnel with it; older holders ignore it there.
     Beat,
     /// The guest leaves this direct way: everything for it goes to its home from now on. Answered by [`Note::Shut`].
     Leave,

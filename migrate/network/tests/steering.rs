@@ -356,9 +356,6 @@ const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
 #[test]
 fn ports_that_the_administrator_reserved_stay_so() {
-    if !mosix_network::is_supported() {
-        return println!("skipped: {}", mosix_network::NetworkError::Old);
-    }
     let Some(home) = Place::new() else { return println!("skipped: no right to make a network namespace") };
     home.ip("link set lo up\n");
     // The kernel tells them to one read only, however small that is.

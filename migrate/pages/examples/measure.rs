@@ -14,6 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use mosix_pages::far::FarProcesses;
 use mosix_pages::track::is_supported;
 use mosix_pages::window::Window;
 use mosix_pages::wire::codec::Codec;
@@ -91,7 +92,7 @@ fn away() -> Outlet<io::Sink> {
 }
 
 fn source(writer: &Writer, kind: TrackKind) -> Source {
-    Source::start(&[writer.pid()], Options { track: Some(kind), ..Options::default() }).unwrap()
+    Source::start(&[writer.pid()], Options { track: Some(kind), ..Options::default() }, FarProcesses::new()).unwrap()
 }
 
 fn ms(time: Duration) -> f64 {

@@ -26,7 +26,7 @@ pub trait FarPages: Send + Sync + std::fmt::Debug {
 /// The processes of a group that have far pages, by PID.
 pub type FarProcesses = BTreeMap<i32, Arc<dyn FarPages>>;
 
-/// Finds the pages that a pager could take out. Needs Linux 6.7.
+/// Finds the pages that a pager could take out.
 #[derive(Debug)]
 pub struct Resident(Pagemap);
 

@@ -3,7 +3,7 @@
 //! A library without knowledge of CRIU, TLS or the daemon. One move in four lines (errors left out):
 //!
 //! ```text
-//! source: Source::start(pids, options);  Outlet::new(links)            sink: Sink::new(place, limits)
+//! source: Source::start(pids, options, far);  Outlet::new(links)       sink: Sink::new(place, limits)
 //!         loop { round(out); precopy::next(goal, rounds) }                   run(link) in a thread per link
 //!         -- freeze --  freeze_round(out)  -- dump --  after_dump(out)
 //!         end(out)                                                           finish()?, check_map(arrived, vmas)?, go

@@ -1,4 +1,4 @@
-//! `/proc/PID/pagemap`: scanned by the kernel (PAGEMAP_SCAN, since Linux 6.7) or read entry by entry.
+//! `/proc/PID/pagemap`: scanned by the kernel (PAGEMAP_SCAN) or read entry by entry.
 
 use std::fs::File;
 use std::io;
@@ -12,8 +12,6 @@ use crate::sys::{self, Query, Region, category};
 const SLICE_BYTES: u64 = 64 << 20;
 /// Minimum size of a range in which unused addresses are skipped.
 const SPARSE_BYTES: u64 = 1 << 30;
-/// Maximum size of a range that is read entry by entry, on a kernel without PAGEMAP_SCAN. Each look at so much takes seconds.
-const MAX_UNSCANNED_BYTES: u64 = 2 << 40;
 /// Most regions fetched in one call.
 const REGIONS: u64 = 1024;
 /// Entries read at once.
@@ -98,16 +96,13 @@ impl Pagemap {
     /// out: the kernel passes over missing page tables at once. `check` is as in [`Query`].
     fn used(&self, range: Range, bytes: u64, check: bool) -> impl Iterator<Item = io::Result<Range>> {
         let mut rest = range;
-        let mut next = move || {
-            if range.bytes() >= SPARSE_BYTES && can_scan() {
+        let mut next = move || -> io::Result<Option<Range>> {
+            if range.bytes() >= SPARSE_BYTES {
                 let Some(first) = self.first_page(rest, check)? else { return Ok(None) };
                 let start = first / bytes * bytes;
                 let piece = Range::new(start, start + bytes).overlap(rest);
                 rest.start = start + bytes;
                 return Ok(piece);
-            }
-            if range.bytes() > MAX_UNSCANNED_BYTES {
-                return Err(too_large(range));
             }
             Ok(rest.chunks(bytes).next().inspect(|piece| rest.start = piece.end))
         };
@@ -222,21 +217,6 @@ impl Ahead<'_> {
     }
 }
 
-fn too_large(range: Range) -> io::Error {
-    let why = format!(
-        "the process has reserved {} GiB of addresses, and this kernel cannot quickly determine which of them are used: that needs Linux 6.7",
-        range.bytes() >> 30
-    );
-    io::Error::new(io::ErrorKind::Unsupported, why)
-}
-
-/// The kernel has PAGEMAP_SCAN (6.7).
-fn can_scan() -> bool {
-    static KNOWN: OnceLock<bool> = OnceLock::new();
-    let first_page = |own: Pagemap| own.first_page(Range::new(PAGE_BYTES, 2 * PAGE_BYTES), false);
-    *KNOWN.get_or_init(|| File::open("/proc/self/pagemap").and_then(|file| first_page(Pagemap { file })).is_ok())
-}
-
 /// The kernel can tell guard pages from swapped ones (6.15).
 pub(crate) fn knows_guards() -> bool {
     static KNOWN: OnceLock<bool> = OnceLock::new();
@@ -265,10 +245,6 @@ mod tests {
 
     #[test]
     fn a_scan_of_many_regions_reports_each_once() {
-        if !can_scan() {
-            println!("skipped: the kernel has no PAGEMAP_SCAN");
-            return;
-        }
         let mut memory = vec![0_u8; 64 << 20];
         memory.iter_mut().step_by(2 * PAGE_BYTES as usize).take(1800).for_each(|byte| *byte = 1);
         let start = std::hint::black_box(&memory).as_ptr() as u64 / PAGE_BYTES * PAGE_BYTES;

@@ -164,7 +164,7 @@ fn userfaultfd(flags: c_int) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Sets a new userfaultfd up for write protection without events. EINVAL: the kernel cannot (before 6.7).
+/// Sets a new userfaultfd up for write protection without events. EINVAL: the kernel was built without it.
 pub(crate) fn uffd_set_up(uffd: &OwnedFd) -> io::Result<()> {
     enable(uffd, FEATURE_WP | FEATURE_WP_SHARED | FEATURE_WP_UNPOPULATED | FEATURE_WP_ASYNC)
 }

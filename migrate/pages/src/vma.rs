@@ -10,10 +10,6 @@ use mosix_sys::procfs::{self, MapEntry};
 
 use crate::range::Range;
 
-/// Twice the kernel's default limit of mappings, rounded up.
-#[deprecated = "the limit follows vm.max_map_count"]
-pub const MAX_VMAS: usize = 1 << 17;
-
 /// The kernel's default limit of mappings.
 const USUAL_VMAS: usize = 65_530;
 

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_commit::MigrationId;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{ENVIRONMENT, FromAgent, Setup, Site, ToAgent, Trees, checked_length, encode};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -79,22 +78,12 @@ impl Ending {
 
 impl Agent {
     /// Starts an agent. `on_news` receives its messages, and `None` at the end. If files or folders of the guest stay at home, the returned
-    /// second socket must be connected to home. If the guest is at home, `own` holds these files.
+    /// second socket must be connected to home. If the guest is at home, `own` holds these files. With a `site`, its
+    /// calls that need home are held ([`FromAgent::Held`]).
     ///
     /// # Errors
     /// The sockets, the agent's process or the thread that waits for it cannot be created.
-    pub fn start<F>(program: &Path, setup: Setup, trees: Trees, own: &OwnFiles, on_news: F) -> Result<(Self, Option<UnixStream>)>
-    where
-        F: AsyncFn(Option<FromAgent>) + 'static,
-    {
-        Self::start_at(None, program, setup, trees, own, on_news)
-    }
-
-    /// The same for a guest that is to run at `site`: its calls that need home are held ([`FromAgent::Held`]).
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub fn start_at<F>(
+    pub fn start<F>(
         site: Option<Site>,
         program: &Path,
         setup: Setup,
@@ -133,7 +122,7 @@ impl Agent {
     /// # Errors
     /// The agent has ended.
     pub fn join(&self, id: MigrationId) -> Result<()> {
-        self.orders.try_send(Extension::Joins(id).into()).context("the agent takes no orders")
+        self.orders.try_send(ToAgent::Joins(id)).context("the agent takes no orders")
     }
 
     fn spawn<F>(mut command: Command, has_files: bool, on_news: F) -> Result<(Self, Option<UnixStream>)>
@@ -163,11 +152,9 @@ impl Agent {
     /// # Errors
     /// The agent has ended.
     pub fn begin(&self, site: Option<Site>, setup: Setup, trees: Trees) -> Result<()> {
-        let setup = Box::new(setup);
-        let first = if trees.folders.is_empty() { ToAgent::Setup(setup) } else { ToAgent::SetupWithTrees(setup, trees) };
         site.map(ToAgent::Site)
             .into_iter()
-            .chain([first])
+            .chain([ToAgent::Setup(Box::new(setup), trees)])
             .try_for_each(|order| self.orders.try_send(order).context("the agent takes no orders"))
     }
 

@@ -5,9 +5,9 @@
 //! | modules | duty |
 //! |---|---|
 //! | [`Node`], [`scheduler`], [`watched`] | configuration and identity; admission by `mosixd`, and the state that it mirrors |
-//! | [`routes`], [`predecessors`], [`trust`], [`shared_connections`], [`peers`] | other shims of this node; links to other nodes |
+//! | [`routes`], [`predecessors`], [`trust`], [`shared_connections`] | other shims of this node; links to other nodes |
 //! | [`same_files`], [`trees`] | which of a process's files another node has, and which home must serve |
-//! | [`agent`], [`stubs`], [`signal_queue`], [`cgroups`], [`attributes`] | agents, stubs and their settings |
+//! | [`programs`], [`agent`], [`stubs`], [`signal_queue`], [`cgroups`], [`attributes`] | agents, stubs and their settings |
 //! | [`reliable_pipe`], [`shortcut`], [`unread`] | the data path |
 //! | [`sys`], [`deferred_drop`] | kernel interfaces |
 
@@ -16,10 +16,9 @@ pub mod attributes;
 pub mod cgroups;
 pub mod deferred_drop;
 pub mod environment;
-pub mod peers;
 pub mod predecessors;
+pub mod programs;
 pub mod pulse;
-mod released;
 pub mod reliable_pipe;
 pub mod routes;
 pub mod same_files;
@@ -42,6 +41,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::MemoryMode;
 use mosix_config::{CgroupRoots, Config};
 use mosix_criu::Criu;
 use mosix_model::{Features, NodeId, Params};
@@ -56,13 +56,13 @@ use mosix_transfer::downtime_limits::DowntimeLimits;
 use mosix_transfer::haste::Haste;
 use mosix_transfer::send::Pages;
 use mosix_wire::cluster::Identity;
-use mosix_wire::control::MemoryMode;
 use mosix_wire::join::Door;
 use mosix_wire::tls::{Stream, Tls};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
 use crate::predecessors::Predecessor;
+use crate::programs::Programs;
 use crate::routes::Routes;
 use crate::scheduler::Scheduler;
 use crate::shared_connections::SharedConnections;
@@ -87,8 +87,6 @@ pub struct Node {
     pub tls: Tls,
     /// Connections that the jobs of bursts share.
     pub shared_connections: SharedConnections,
-    /// What the homes of its guests can do.
-    pub homes: peers::Homes,
     /// Links on which guest traffic may be unencrypted.
     pub links: Links,
     /// The CRIU executable.
@@ -99,8 +97,8 @@ pub struct Node {
     pub haste: Haste,
     /// What the automatic moves from this shim can afford.
     pub downtime_limits: DowntimeLimits,
-    /// Path of `mosix-agent`.
-    pub agent_program: PathBuf,
+    /// The files of `mosix-agent` and CRIU.
+    pub programs: Programs,
     /// Cgroups below which freezers are created.
     pub cgroups: CgroupRoots,
     /// The same as `cgroups.guests`.
@@ -129,7 +127,7 @@ pub struct Node {
     pub closing: Cell<bool>,
     /// Held by each task that must end before the shim does.
     pub needed: Rc<()>,
-    /// Shims and daemons that this one has replaced, and that still have processes.
+    /// Shims that this one has replaced, and that still have processes.
     pub predecessors: RefCell<Vec<Predecessor>>,
     /// Connection to `mosixd`.
     pub scheduler: Scheduler,
@@ -144,7 +142,8 @@ pub struct Node {
 /// # Errors
 /// The node's keys cannot be used.
 pub fn resuming_tls(identity: &Identity, lease: mosix_protocol::peer::Lease) -> Result<Tls> {
-    // Each group that is away needs connections of this shim, on local ports that no guest uses. An older kernel has room for fewer of them.
+    // Each group that is away needs connections of this shim, on local ports that no guest uses.
+    // Below the floor the option can fail, and the shim must still answer.
     Ok(Tls::new(identity)?.resuming(keepalive::patience(lease)).preparing(move |socket| {
         let _ = sys::choose_port_from(socket.as_fd(), &mosix_network::NO_GUESTS_PORTS);
         let _ = keepalive::enable(socket, lease);
@@ -157,7 +156,7 @@ impl Node {
     /// # Errors
     /// The configuration or the identity is unusable, the clock is before 1970, or the watcher cannot be started.
     pub fn new(
-        (config, edition): (Config, Edition),
+        (config, edition, programs): (Config, Edition, Programs),
         identity: Identity,
         predecessors: Vec<Predecessor>,
         precopy: Result<Precopy, String>,
@@ -173,11 +172,9 @@ impl Node {
         Ok(Self {
             tls,
             shared_connections: SharedConnections::new(),
-            homes: peers::Homes::default(),
             haste: Haste::default(),
             downtime_limits: DowntimeLimits::default(),
             links: Links::new(&config.moving.trusted, &identity)?,
-            agent_program: config.agent()?,
             cgroups: config.cgroup_roots()?,
             freezer_root: config.freezer_root()?,
             watcher: Arc::new(Watcher::start_delaying_kills(stubs::KILL_TIMEOUT).context("cannot start the watcher of stubs")?),
@@ -197,7 +194,8 @@ impl Node {
             door: Door::new(&config.cluster_dir),
             list_changed: Notify::new(),
             precopy: RefCell::new(precopy),
-            criu: Criu::at(config.criu()?),
+            criu: Criu::at(programs.criu()),
+            programs,
             config,
             edition,
             identity,
@@ -207,7 +205,7 @@ impl Node {
     /// Precopy options for a target with the memory mode `takes`; `None` if either node has no precopy.
     pub fn pages_for(&self, takes: MemoryMode) -> Option<Pages> {
         let precopy = self.precopy().ok().filter(|_| takes != MemoryMode::Images)?;
-        Some(Pages::new(&self.config.moving, precopy, takes).with_haste(self.haste.clone()).with_limits(self.downtime_limits.clone()))
+        Some(Pages::new(&self.config.moving, precopy).with_haste(self.haste.clone()).with_limits(self.downtime_limits.clone()))
     }
 
     /// Whether this node can be the destination of a post-copy.
@@ -215,10 +213,15 @@ impl Node {
     /// # Errors
     /// Why not, for users.
     pub fn check_post_copy(&self) -> Result<()> {
-        mosix_transfer::postcopy::check_destination(&self.config.moving, self.precopy().ok().as_ref(), &self.criu)
+        mosix_transfer::postcopy::check_destination(&self.config.moving, self.precopy())
     }
 
-    /// This node's precopy mode.
+    /// How this node sends and receives memory.
+    pub fn memory_mode(&self) -> MemoryMode {
+        memory_mode(&self.precopy.borrow())
+    }
+
+    /// What this node has prepared for precopy.
     ///
     /// # Errors
     /// Precopy is unavailable, so all memory has to be in the images. It may become available later ([`find_precopy_later`]).
@@ -260,16 +263,8 @@ impl Node {
     /// Allocates a group number that is unique in the cluster. From the top bit down: the node's number, a counter seeded with the time, and this
     /// shim's pid, which keeps the shims of one node apart.
     pub fn new_group(&self) -> u64 {
-        let known = predecessors::groups(&self.predecessors.borrow());
-        loop {
-            let count = self.next_group.get();
-            self.next_group.set(count.wrapping_add(1));
-            let group = group_number(self.identity.id(), count, std::process::id());
-            // Predecessors of version 0.1 use another numbering scheme, which may collide.
-            if !known.contains(&group) {
-                return group;
-            }
-        }
+        let count = self.next_group.replace(self.next_group.get().wrapping_add(1));
+        group_number(self.identity.id(), count, std::process::id())
     }
 
     /// Whether this node's shim with this PID has allocated the group number.
@@ -301,10 +296,10 @@ fn group_number(node: u32, count: u64, pid: u32) -> u64 {
     u64::from(node) << 48 | (count & ((1 << COUNT_BITS) - 1)) << PID_BITS | u64::from(pid & ((1 << PID_BITS) - 1))
 }
 
-/// Determines the precopy mode, and logs a warning if there is none.
+/// Prepares precopy, and logs a warning if it is unavailable.
 ///
 /// # Errors
-/// Precopy is disabled, or CRIU or the state folder does not support it.
+/// Precopy is disabled, the state folder does not support it, or CRIU's check fails.
 pub fn find_precopy(config: &Config, criu: &Criu) -> Result<Precopy, String> {
     let found = if config.moving.precopy {
         Precopy::find(criu, &config.state_dir).map_err(|error| format!("{}: {error:#}", criu.path().display()))
@@ -331,7 +326,7 @@ pub async fn find_precopy_later(node: Rc<Node>) {
         match spawn_blocking(move || Precopy::find(&criu, &state_dir)).await {
             Ok(Ok(precopy)) => {
                 tracing::info!("pre-copy is now in use");
-                node.scheduler.set_memory_mode(precopy.memory_mode());
+                node.scheduler.set_memory_mode(MemoryMode::Patched);
                 *node.precopy.borrow_mut() = Ok(precopy);
             }
             Ok(Err(error)) => tracing::debug!("memory is still not copied beforehand: {error:#}"),
@@ -341,7 +336,7 @@ pub async fn find_precopy_later(node: Rc<Node>) {
 }
 
 fn memory_mode(precopy: &Result<Precopy, String>) -> MemoryMode {
-    precopy.as_ref().map_or(MemoryMode::Images, Precopy::memory_mode)
+    if precopy.is_ok() { MemoryMode::Patched } else { MemoryMode::Images }
 }
 
 #[cfg(test)]

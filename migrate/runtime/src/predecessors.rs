@@ -1,8 +1,7 @@
 //! Shims of this node that a newer one has replaced. Each serves its groups until the last of them has ended; its guests go home.
 //!
 //! A file per predecessor in `state_dir/predecessors` says how to reach it. Other nodes know only the node's port, so requests for a
-//! predecessor's groups arrive at the newest shim, which forwards them. Daemons of version 0.1.0, which have no shims, write the same files when
-//! replaced.
+//! predecessor's groups arrive at the newest shim, which forwards them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -22,11 +21,7 @@ pub struct Predecessor {
     /// Its groups at the time of its replacement; it gets no new ones.
     pub groups: BTreeSet<u64>,
     /// Copies that it knew to have been complete here without ever running; their homes may ask about them.
-    #[serde(default)]
     pub never_ran: Vec<MigrationId>,
-    /// Whether `control` uses the shim protocol.
-    #[serde(default)]
-    pub is_shim: bool,
 }
 
 /// Folder of the predecessors' records.

@@ -1,8 +1,7 @@
 //! Checks whether another node has the files that a process needs, under the same names.
 //!
 //! CRIU would notice a missing file only when the whole process has been copied and is stopped. So the sending node asks the target first
-//! (`Opening::CompareFiles`; `Opening::Files` is for files that stay at home). An older node compares
-//! [only sizes](crate::peers), or nothing.
+//! (`Opening::CompareFiles`; `Opening::Files` is for files that stay at home).
 //!
 //! ```text
 //! source                                        target
@@ -23,12 +22,9 @@ use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::{FactsError, NamedFile, named_files};
 use mosix_protocol::local::{FromShim, MoveError};
 use mosix_protocol::peer::{FileVersion, MAX_MESSAGE_BYTES, Opening};
-use mosix_protocol::streams::open;
 use mosix_sys::procfs::{self, Stat};
 use mosix_transfer::members::with_orphans;
-use mosix_wire::capabilities::Capability;
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -36,7 +32,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::contents::{Proof, Prover, version};
 use crate::Node;
 use crate::agent::init_of;
-use crate::peers::compare_sizes;
 use crate::shared_connections::{self, Connection};
 
 /// Maximum number of files in one answer.
@@ -125,28 +120,17 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     let files: Vec<NamedFile> = needed.files.iter().map(|(file, _)| file.clone()).collect();
     let Some(id) = node.id_of(target).filter(|id| *id != node.id() && !files.is_empty()) else { return Ok(()) };
     let asked = SystemTime::now();
-    let answer = ask_to_compare(node, target, stamp, &needed).await;
-    let first = match answer.with_context(|| MoveError::transient(format!("cannot compare the files with those of {target}")))? {
-        Some((stream, Findings { mismatches, doubtful })) => {
-            let others = other_contents(node, stream, needed, doubtful).await;
-            let others = others.with_context(|| format!("cannot compare the mapped files with those of {target}"))?;
-            if let Some((_, why)) = others.first() {
-                let why = format!("{target} does not have the same files: {why}. Install the same version on both nodes");
-                let missing = others.into_iter().map(|(file, _)| file).collect();
-                node.scheduler.tell(FromShim::Files { key, target: id, missing, present: Vec::new() });
-                bail!(why);
-            }
-            Ok(mismatches)
-        }
-        None => compare_sizes(node, target, stamp, &files).await,
-    };
-    let mismatches = match async { ask_again(node, target, stamp, &files, first?).await }.await {
-        Ok(mismatches) => mismatches,
-        Err(error) => {
-            tracing::debug!("{target} does not say whether it has the files of a process: {error:#}");
-            return Ok(());
-        }
-    };
+    let unanswered = || MoveError::transient(format!("cannot compare the files with those of {target}"));
+    let (stream, Findings { mismatches, doubtful }) = ask(node, target, stamp, needed.files.clone()).await.with_context(unanswered)?;
+    let others = other_contents(node, stream, needed, doubtful).await;
+    let others = others.with_context(|| format!("cannot compare the mapped files with those of {target}"))?;
+    if let Some((_, why)) = others.first() {
+        let why = format!("{target} does not have the same files: {why}. Install the same version on both nodes");
+        let missing = others.into_iter().map(|(file, _)| file).collect();
+        node.scheduler.tell(FromShim::Files { key, target: id, missing, present: Vec::new() });
+        bail!(why);
+    }
+    let mismatches = ask_again(node, target, stamp, &files, mismatches).await.with_context(unanswered)?;
     if mismatches.is_empty() {
         node.scheduler.tell(FromShim::Files { key, target: id, missing: Vec::new(), present: files });
         return Ok(());
@@ -159,15 +143,15 @@ pub async fn expect(node: &Node, key: u64, files: Files, target: &str, stamp: Mi
     bail!(why)
 }
 
-/// `None`: the target is too old for that.
-async fn ask_to_compare(node: &Node, target: &str, stamp: MigrationId, needed: &Needed) -> Result<Option<(Box<dyn Connection>, Findings)>> {
-    let opening = Opening::CompareFiles { stamp, files: needed.files.clone() };
-    let (mut stream, capabilities) = shared_connections::negotiate(node, target, &opening).await?;
-    if !capabilities.has(Capability::FileContents) {
-        return Ok(None);
-    }
+async fn ask(
+    node: &Node,
+    target: &str,
+    stamp: MigrationId,
+    files: Vec<(NamedFile, Option<FileVersion>)>,
+) -> Result<(Box<dyn Connection>, Findings)> {
+    let mut stream = shared_connections::open(node, target, &Opening::CompareFiles { stamp, files }).await?;
     let findings = tokio::time::timeout(node.config.move_timeout(), frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??;
-    Ok(Some((stream, findings)))
+    Ok((stream, findings))
 }
 
 /// Those of the doubtful files whose proofs differ, with reasons for users.
@@ -203,13 +187,7 @@ async fn ask_again(node: &Node, target: &str, stamp: MigrationId, files: &[Named
     }
     // One that is made anew after this has a later date than the first question.
     tokio::time::sleep(CLOCK_STEP).await;
-    ask_by(node, target, Opening::SeesFor { stamp, files: lacking }).await
-}
-
-pub(crate) async fn ask_by(node: &Node, target: &str, opening: Opening) -> Result<Vec<Mismatch>> {
-    let limit = node.config.connect_timeout();
-    let mut stream = open(&node.tls, target, limit, &opening).await?;
-    Ok(tokio::time::timeout(limit, frame::read_frame(&mut stream, MAX_MESSAGE_BYTES)).await??)
+    Ok(ask(node, target, stamp, lacking.into_iter().map(|file| (file, None)).collect()).await?.1.mismatches)
 }
 
 /// Keeps the missing files that are unchanged here since the target was `asked`. The others were changed, removed or made anew meanwhile.
@@ -220,23 +198,7 @@ fn really_missing(mismatches: Vec<Mismatch>, files: Vec<NamedFile>, asked: Syste
 
 /// Tells a member which of these files are missing or different here. If `agent` is given, they are looked up in its guest's mount namespace,
 /// which also fills the kernel's caches for the guest.
-///
-/// # Errors
-/// The lookup thread fails, or the answer cannot be sent.
-pub async fn answer(mut stream: Stream, files: Vec<NamedFile>, agent: Option<i32>) -> Result<()> {
-    // An unresponsive file server must not block this node.
-    let mismatches = spawn_blocking(move || {
-        let root = root_of(agent);
-        let mismatch = |file: NamedFile| {
-            file.objection_below(&root).filter(|_| !is_private(&file.path_below(&root))).map(|why| Mismatch { path: file.path, why })
-        };
-        files.into_iter().filter_map(mismatch).take(MAX_MISMATCHES).collect::<Vec<_>>()
-    });
-    frame::write_frame(&mut stream, &mismatches.await?).await?;
-    Ok(stream.shutdown().await?)
-}
-
-/// As [`answer`], followed by the proofs of those mapped files that have another version here.
+/// The proofs of those mapped files follow that have another version here.
 ///
 /// # Errors
 /// A helper thread fails, or an answer cannot be sent.

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use mosix_api::control::MemoryMode;
+use mosix_api::events::{Event, What};
 use mosix_model::{Features, NodeId, Record, Request};
 use mosix_protocol::local::{FromShim, MoveError, Took};
-use mosix_wire::control::MemoryMode;
-use mosix_wire::events::{Event, What};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Maximum number of `explain` entries and events that are buffered while no `mosixd` is connected.
@@ -31,8 +31,6 @@ struct State {
     connected: Notify,
     /// Socket on which `mosixd` accepts connections of other nodes.
     socket: RefCell<PathBuf>,
-    /// Whether `mosixd` connects to guest shims.
-    meets_others: Cell<bool>,
     notes: RefCell<VecDeque<FromShim>>,
     /// Open departures, by policy key.
     departing: RefCell<BTreeMap<u64, FromShim>>,
@@ -43,12 +41,12 @@ struct State {
 }
 
 /// Answer to an admission request.
-pub(crate) type Answer = Result<Record, (String, Record)>;
+pub(crate) type Answer = Result<Record, (MoveError, Record)>;
 
 /// Why a guest is not admitted.
 pub struct Refusal {
-    /// The reason, for [`MoveError::decode`].
-    pub why: String,
+    /// The reason.
+    pub error: MoveError,
     /// This node's load record; `None` if no `mosixd` answered.
     pub record: Option<Record>,
 }
@@ -61,7 +59,6 @@ impl Scheduler {
             link: RefCell::default(),
             connected: Notify::new(),
             socket: RefCell::default(),
-            meets_others: Cell::new(false),
             notes: RefCell::default(),
             departing: RefCell::default(),
             expected: RefCell::default(),
@@ -72,7 +69,7 @@ impl Scheduler {
 
     /// Registers a new `mosixd`, which accepts connections of other nodes at `socket`. Returns the queue of messages to it, which begins with the
     /// open ledger entries.
-    pub fn connect(&self, socket: PathBuf, meets_others: bool) -> mpsc::UnboundedReceiver<FromShim> {
+    pub fn connect(&self, socket: PathBuf) -> mpsc::UnboundedReceiver<FromShim> {
         let (link, queue) = mpsc::unbounded_channel();
         let state = &self.0;
         let mut messages = vec![FromShim::Memory { way: state.memory_mode.get() }];
@@ -86,7 +83,6 @@ impl Scheduler {
         // Sending cannot fail: `queue` is still open.
         messages.into_iter().for_each(|message| drop(link.send(message)));
         *state.socket.borrow_mut() = socket;
-        state.meets_others.set(meets_others);
         *state.link.borrow_mut() = Some(link);
         // The previous `mosixd` no longer answers; the waiting tasks ask again.
         state.questions.borrow_mut().clear();
@@ -107,11 +103,6 @@ impl Scheduler {
     /// Whether a `mosixd` is connected.
     pub fn is_connected(&self) -> bool {
         self.0.link.borrow().is_some()
-    }
-
-    /// Whether the most recent `mosixd` connects to guest shims. The next one is assumed to do the same.
-    pub fn meets_others(&self) -> bool {
-        self.0.meets_others.get()
     }
 
     /// Socket on which `mosixd` accepts connections of other nodes.
@@ -185,10 +176,8 @@ impl Scheduler {
                 self.0.expected.borrow_mut().insert(key, (request.clone(), Instant::now() + lease));
                 Ok((Reservation { scheduler: self.clone(), key, is_open: true }, record))
             }
-            Ok(Err((why, record))) => Err(Refusal { why, record: Some(record) }),
-            Err(_) => {
-                Err(Refusal { why: MoveError::transient("mosixd does not run there at present; try again later").encode(), record: None })
-            }
+            Ok(Err((error, record))) => Err(Refusal { error, record: Some(record) }),
+            Err(_) => Err(Refusal { error: MoveError::transient("mosixd does not run there at present; try again later"), record: None }),
         }
     }
 

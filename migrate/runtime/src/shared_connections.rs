@@ -20,7 +20,6 @@ use anyhow::{Result, bail};
 use mosix_protocol::peer::Opening;
 use mosix_protocol::streams::{self, agrees};
 use mosix_protocol::subject::Subject;
-use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 pub use multiplexer::Substream;
@@ -33,7 +32,7 @@ use crate::pulse::Pulse;
 
 /// Home closes a connection that has had no job for this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that shares no connections, such as an older one, is asked again after this time.
+/// A node that shares no connections is asked again after this time.
 const REFUSAL_TIME: Duration = Duration::from_secs(10);
 
 /// A byte stream to another node, or to another process of this one.
@@ -50,24 +49,10 @@ pub struct Incoming {
     connection: Rc<Multiplexer>,
 }
 
-impl Incoming {
-    /// Those of the other end.
-    pub fn capabilities(&self) -> Capabilities {
-        self.connection.peer.get()
-    }
-}
-
 /// While this exists, the streams about a group use a shared connection.
 pub struct Route {
     connection: Rc<Multiplexer>,
     _hold: User,
-}
-
-impl Route {
-    /// Those of the other end.
-    pub fn capabilities(&self) -> Capabilities {
-        self.connection.peer.get()
-    }
 }
 
 /// What home knows of the connection for one burst and node.
@@ -119,10 +104,7 @@ impl SharedConnections {
     /// The heartbeat for the link of `group` with `member`: that of their shared connection, or else a new one.
     pub fn pulse(&self, member: &str, group: u64) -> Pulse {
         let route = self.routes.borrow().get(&(member.to_owned(), group)).and_then(Weak::upgrade);
-        route
-            .filter(|route| route.capabilities().has(Capability::Environments))
-            .map(|route| route.connection.pulse.clone())
-            .unwrap_or_default()
+        route.map(|route| route.connection.pulse.clone()).unwrap_or_default()
     }
 
     /// The group is offered to `member` again, and may get another shim there.
@@ -144,10 +126,10 @@ impl SharedConnections {
         bursts.entry((member.to_owned(), number)).or_default().clone()
     }
 
-    fn stream_about(&self, member: &str, opening: &Opening) -> Option<(Substream, Capabilities)> {
+    fn stream_about(&self, member: &str, opening: &Opening) -> Option<Substream> {
         let Subject::Group(group) = Subject::of(opening)? else { return None };
         let route = self.routes.borrow().get(&(member.to_owned(), group))?.upgrade()?;
-        Some((route.connection.open()?, route.capabilities()))
+        route.connection.open()
     }
 }
 
@@ -156,18 +138,11 @@ impl SharedConnections {
 /// # Errors
 /// The member cannot be reached.
 pub async fn open(node: &Node, member: &str, opening: &Opening) -> Result<Box<dyn Connection>> {
-    Ok(negotiate(node, member, opening).await?.0)
-}
-
-/// As [`open`], and returns the capabilities of the other end.
-pub(crate) async fn negotiate(node: &Node, member: &str, opening: &Opening) -> Result<(Box<dyn Connection>, Capabilities)> {
-    let Some((mut stream, capabilities)) = node.shared_connections.stream_about(member, opening) else {
-        let stream = streams::open(&node.tls, member, node.config.connect_timeout(), opening).await?;
-        let capabilities = Capabilities::of(&stream);
-        return Ok((Box::new(stream), capabilities));
+    let Some(mut stream) = node.shared_connections.stream_about(member, opening) else {
+        return Ok(Box::new(streams::open(&node.tls, member, node.config.connect_timeout(), opening).await?));
     };
     frame::write_frame(&mut stream, opening).await?;
-    Ok((Box::new(stream), capabilities))
+    Ok(Box::new(stream))
 }
 
 /// As [`open`], and waits for the answer `true`.
@@ -190,32 +165,15 @@ pub async fn open_offer(
     (burst, group): (u64, u64),
     connect: impl Future<Output = Result<Stream>>,
 ) -> Result<Option<(Substream, Rc<Route>)>> {
-    open_offer_if(Capability::SharedConnections, node, target, (burst, group), connect).await
-}
-
-/// The same if `target` has a capability.
-///
-/// # Errors
-/// Those of `connect`.
-pub async fn open_offer_if(
-    needed: Capability,
-    node: &Node,
-    target: PeerName,
-    (burst, group): (u64, u64),
-    connect: impl Future<Output = Result<Stream>>,
-) -> Result<Option<(Substream, Rc<Route>)>> {
     let limit = node.config.connect_timeout();
     let offer = async |connection: Option<Rc<Multiplexer>>| {
-        let mut stream = connection.as_ref().filter(|connection| connection.peer.get().has(needed))?.open()?;
+        let mut stream = connection.as_ref()?.open()?;
         frame::write_frame(&mut stream, &Opening::SharedOffer { group }).await.ok()?;
         agrees(&mut stream, limit).await.ok()?;
         Some((stream, node.shared_connections.add_route(&target.name, group, connection?)))
     };
     let (burst, begun) = (node.shared_connections.burst(&target.name, burst), Instant::now());
     let known = burst.lock().await.connection.clone();
-    if known.upgrade().is_some_and(|connection| !connection.peer.get().has(needed)) {
-        return Ok(None);
-    }
     if let Some(opened) = offer(known.upgrade()).await {
         return Ok(Some(opened));
     }
@@ -226,9 +184,7 @@ pub async fn open_offer_if(
     // Another job may have connected meanwhile.
     if (burst.connection.ptr_eq(&known) || burst.connection.strong_count() == 0) && !burst.is_refused() {
         let mut stream = connect.await.inspect_err(|error| burst.failed = Some((Instant::now(), format!("{error:#}"))))?;
-        let is_accepted = Capabilities::of(&stream).has(Capability::SharedConnections)
-            && frame::write_frame(&mut stream, &Opening::Shared).await.is_ok()
-            && agrees(&mut stream, limit).await.is_ok();
+        let is_accepted = frame::write_frame(&mut stream, &Opening::Shared).await.is_ok() && agrees(&mut stream, limit).await.is_ok();
         burst.refused = (!is_accepted).then(Instant::now);
         burst.connection = if is_accepted { start(node, stream, target.clone(), Mode::Client, IDLE_TIMEOUT) } else { Weak::new() };
     }
@@ -251,12 +207,10 @@ pub async fn serve(node: &Node, mut stream: Stream, home: PeerName) -> Result<()
 fn start(node: &Node, stream: Stream, peer: PeerName, mode: Mode, idle: Duration) -> Weak<Multiplexer> {
     let (incoming, name, needed) = (node.shared_connections.incoming.0.clone(), peer.name.clone(), node.needed.clone());
     let timeouts = Timeouts { idle, lease: node.config.lease().guest() };
-    let capabilities = Capabilities::of(&stream);
     let (connection, running) = Multiplexer::new(Box::new(stream), mode, timeouts, move |connection, stream| {
         // The receiver lives as long as the shim.
         let _ = incoming.send(Incoming { stream, peer: peer.clone(), connection: connection.clone() });
     });
-    connection.peer.set(capabilities);
     tokio::task::spawn_local(async move {
         if let Err(error) = running.await {
             tracing::warn!("the connection to {name} for the jobs of a session is lost: {error}");

@@ -12,10 +12,6 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-pub use mosix_sys::allocator::keep_memory_small;
-pub use mosix_sys::procfs::resident_bytes;
-pub use mosix_sys::sys::fd_of as take_descriptor;
-
 /// A descriptor that becomes readable when the process ends.
 ///
 /// # Errors
@@ -79,7 +75,7 @@ pub fn deafen(socket: BorrowedFd<'_>) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Makes the kernel choose the socket's local port from this range. Requires Linux 6.3.
+/// Makes the kernel choose the socket's local port from this range.
 pub(crate) fn choose_port_from(socket: BorrowedFd<'_>, ports: &RangeInclusive<u16>) -> io::Result<()> {
     const IP_LOCAL_PORT_RANGE: libc::c_int = 51;
     let range = u32::from(*ports.start()) | u32::from(*ports.end()) << 16;

@@ -19,19 +19,18 @@ use anyhow::{Context, Result, bail};
 use mosix_config::Files;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::peer::{AfterTrees, MAX_MESSAGE_BYTES, Offer, Opening, TreeMark};
-use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
-use mosix_wire::tls::Stream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::Node;
-use crate::peers::{OlderTargets, TREES_OF_OLDER_NODES};
-use crate::shared_connections::{Connection, Substream};
+use crate::shared_connections::Connection;
 use marks::Scan;
 use select::Finding;
 use software::Software;
 
+/// Trees in which users work. They are compared first, and also if they are no mount points.
+const USUAL_TREES: [&str; 4] = ["/home", "/tmp", "/var/tmp", "/srv"];
 /// Maximum number of compared trees, including the mounts within them.
 const MAX_COMPARED: usize = 128;
 /// Maximum number of trees of one guest, and of the mount points that a destination reports. With more, no tree of home is used directly.
@@ -44,7 +43,6 @@ const MAX_KNOWN: usize = 1000;
 pub struct Comparisons {
     /// The key includes the path, because an automount that expires leaves its device number to the next one.
     known: RefCell<BTreeMap<(String, TreeMark, TreeMark), bool>>,
-    older: OlderTargets,
     /// Allows one scan of the local mounts at a time.
     scan_lock: Arc<Mutex<()>>,
 }
@@ -95,56 +93,25 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
     Ok(tokio::time::timeout(node.config.connect_timeout(), scan).await.context(silent)??)
 }
 
-/// Asks `target`, over a newly opened stream, which of the trees `own` it shares. Returns the stream for the offer, and the trees that a process
-/// will see there; `None` if nothing was asked, or if the target is too old for the comparison.
+/// Asks `target`, on the stream for an offer, which of the trees `own` it shares. Returns the trees that a process will see there; `None` if
+/// nothing was asked.
 ///
 /// # Errors
-/// The target cannot be reached, does not answer in time, or fails a comparison although it knows them.
+/// The target does not answer in time, or fails the comparison.
 pub async fn compare(
     node: &Node,
     known: &Comparisons,
     target: &str,
-    mut stream: Stream,
-    own: Vec<OwnTree>,
-) -> Result<(Stream, Option<Vec<Tree>>)> {
-    if own.is_empty() {
-        return Ok((stream, None));
-    }
-    let must_answer = Capabilities::of(&stream).has(Capability::Trees);
-    match ask_in_time(node, known, &mut stream, target, own, must_answer).await? {
-        None => Ok((node.tls.connect(target, node.config.connect_timeout()).await?, None)),
-        trees => Ok((stream, trees)),
-    }
-}
-
-/// As [`compare`], on a shared connection.
-///
-/// # Errors
-/// The target does not answer in time, or fails a comparison.
-pub async fn compare_shared(
-    node: &Node,
-    known: &Comparisons,
-    target: &str,
-    stream: &mut Substream,
-    own: Vec<OwnTree>,
-) -> Result<Option<Vec<Tree>>> {
-    if own.is_empty() { Ok(None) } else { ask_in_time(node, known, stream, target, own, true).await }
-}
-
-/// `None`: the target is too old, and has closed the stream.
-async fn ask_in_time(
-    node: &Node,
-    known: &Comparisons,
     stream: &mut impl Connection,
-    target: &str,
     own: Vec<OwnTree>,
-    must_answer: bool,
 ) -> Result<Option<Vec<Tree>>> {
+    if own.is_empty() {
+        return Ok(None);
+    }
     let limit = node.config.connect_timeout() + 2 * Software::of(node).patience;
     let result = tokio::time::timeout(limit, ask(node, known, stream, own)).await;
     let Ok(result) = result else { bail!("{target} did not report its directories in time") };
-    let trees = if must_answer { result.map(Some) } else { known.older.interpret(target, result) };
-    trees.context("the nodes cannot compare their directories")
+    result.map(Some).context("the nodes cannot compare their directories")
 }
 
 async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
@@ -153,9 +120,6 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, own
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
     let mut pairs: Vec<(OwnTree, TreeMark)> = compared.into_iter().zip(marks).collect();
     let root = pairs.first().is_some_and(|(own, _)| own.path == "/").then(|| pairs.remove(0).1);
-    if root == Some(TreeMark::Unusable) {
-        pairs.retain(|(own, _)| OlderTargets::can_serve(&own.path));
-    }
     probe(known, stream, &pairs).await?;
     let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.path, &own.mark, theirs) {
         Some(true) => (PathBuf::from(&own.path), Finding::Same),
@@ -211,8 +175,8 @@ pub struct OwnTree {
 fn own_trees(files: &Files) -> Vec<OwnTree> {
     let mut scan = Scan::new();
     let paths = if files.serves_all() {
-        let older = TREES_OF_OLDER_NODES.into_iter().filter(|tree| Path::new(tree).is_dir());
-        ["/"].into_iter().chain(older).map(str::to_owned).chain(select::all_paths(top_level(), &scan.mounts)).collect()
+        let usual = USUAL_TREES.into_iter().filter(|tree| Path::new(tree).is_dir());
+        ["/"].into_iter().chain(usual).map(str::to_owned).chain(select::all_paths(top_level(), &scan.mounts)).collect()
     } else {
         select::listed_paths(&files.home_trees, &scan.mounts)
     };
@@ -260,9 +224,12 @@ pub async fn answer(node: &Node, stream: &mut impl Connection, mut paths: Vec<St
         let next = tokio::time::timeout(limit, frame::read_frame(stream, MAX_MESSAGE_BYTES)).await;
         match next.context("no offer after a comparison of directories")?? {
             AfterTrees::Offer(offer, trees) => return Ok((*offer, trees)),
-            AfterTrees::Files(files) => {
+            AfterTrees::Software(digest, theirs) => {
                 let own = Software::of(node);
-                let is_there = move |file: &String| own.answer(file).unwrap_or_else(|| is_probe(file) && is_coherent(Path::new(file)));
+                frame::write_frame(stream, &spawn_blocking(move || own.is_other_than(digest, theirs.as_deref())).await?).await?;
+            }
+            AfterTrees::Files(files) => {
+                let is_there = |file: &String| is_probe(file) && is_coherent(Path::new(file));
                 let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
                 frame::write_frame(stream, &scan.await?).await?;
             }
@@ -329,8 +296,6 @@ mod tests {
         assert_eq!(is_same(&server, &client), Some(true));
         assert_eq!(is_same(&server, &folder("c", 2, true)), None);
         assert_eq!(known.is_same("/net/b", &server, &client), None, "other mounts with the same device numbers");
-        assert_eq!(is_same(&TreeMark::Automounted, &TreeMark::Automounted), Some(false), "each node may mount its own disk");
-        assert_eq!(is_same(&client, &TreeMark::Automounted), Some(false));
         assert_eq!(is_same(&server, &TreeMark::Unusable), Some(false), "a directory that the other node lacks");
     }
 }

@@ -6,8 +6,6 @@ use std::os::fd::OwnedFd;
 
 use mosix_sys::procfs;
 
-use crate::sys;
-
 /// Duplicates the sockets with unread data of these stopped processes. Usually there are none, and this takes almost no time.
 pub fn sockets(pids: &[i32]) -> Vec<OwnedFd> {
     let Some(first) = pids.first() else { return Vec::new() };
@@ -21,7 +19,7 @@ pub fn sockets(pids: &[i32]) -> Vec<OwnedFd> {
         let is_waiting =
             |fd: &i32| fs::read_link(format!("/proc/{pid}/fd/{fd}")).is_ok_and(|link| waiting.contains(&*link.to_string_lossy()));
         let numbers: Vec<i32> = procfs::fds(pid).unwrap_or_default().into_iter().filter(is_waiting).collect();
-        numbers.into_iter().filter_map(|number| sys::take_descriptor(pid, number).ok()).collect::<Vec<_>>()
+        numbers.into_iter().filter_map(|number| mosix_sys::sys::fd_of(pid, number).ok()).collect::<Vec<_>>()
     };
     pids.iter().flat_map(of_process).collect()
 }

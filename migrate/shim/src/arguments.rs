@@ -8,7 +8,7 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(
     name = "mosix-shim",
-    version = mosix_wire::release!(),
+    version = mosix_api::release!(),
     after_help = "Exit codes: 0 stopped on request, or --check found nothing wrong; 1 failed (standard error says why), 2 wrong usage."
 )]
 pub(crate) struct Arguments {

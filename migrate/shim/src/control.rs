@@ -68,7 +68,7 @@ impl Control {
         let (reader, mut writer) = stream.into_split();
         let mut receiver = Receiver::new(reader);
         let first = tokio::time::timeout(HELLO_TIMEOUT, receiver.next()).await.context("the client sent no greeting")??;
-        let ToShim::Hello { socket, meets_others } = first else { bail!("the client did not identify itself") };
+        let ToShim::Hello { socket } = first else { bail!("the client did not identify itself") };
         let is_retired = host.node.is_retired.get();
         let hello = Hello {
             is_retired: self.hello.is_retired || is_retired,
@@ -76,7 +76,7 @@ impl Control {
             ..self.hello.clone()
         };
         send(&mut writer, &FromShim::Hello(hello)).await?;
-        let mut messages = host.node.scheduler.connect(socket, meets_others);
+        let mut messages = host.node.scheduler.connect(socket);
         let result = tokio::select! {
             result = send_messages(host, writer, &mut messages) => result,
             result = self.receive_orders(host, receiver) => result,
@@ -160,7 +160,7 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
             let (host, needed) = (host.clone(), host.node.needed.clone());
             spawn_local(async move {
                 let _needed = needed;
-                let result = mosix_home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| classify(&error).encode());
+                let result = mosix_home::checkpoint::save(&host.home, pid, &dir, request).await.map_err(|error| classify(&error));
                 host.node.scheduler.tell(FromShim::Saved { id, result });
             });
         }
@@ -180,7 +180,7 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
         // If the guest's task is busy, it gets the next figures instead.
         ToShim::Figures { group, work_s, rss_bytes, lag_s } => drop(tell_guest(host, group, Event::Figures { work_s, rss_bytes, lag_s })),
         ToShim::Admitted { id, record } => scheduler.answered(id, Ok(record)),
-        ToShim::Refused { id, why, record } => scheduler.answered(id, Err((why, record))),
+        ToShim::Refused { id, error, record } => scheduler.answered(id, Err((error, record))),
         ToShim::Hurry { urgency } => host.node.haste.set(urgency),
         ToShim::LimitDowntime { pid, limit } => host.node.downtime_limits.set(pid, limit),
         ToShim::Members => host.node.list_changed.notify_one(),

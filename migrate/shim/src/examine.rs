@@ -1,17 +1,21 @@
 //! The shim's part of `mosixctl doctor`: checks what this node can move, and how fast.
 
+use mosix_api::control::{Check, Health};
 use mosix_eligibility::site::PacketFilter;
 use mosix_runtime::Node;
 use mosix_runtime::sys::memory_bytes;
-use mosix_transfer::{Precopy, room};
-use mosix_wire::control::{Check, Health, MemoryMode};
+use mosix_transfer::room;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use crate::network_shim;
 
-/// Runs all checks.
+/// Runs all checks. Below the floor there are none: no process moves, and `mosixd` says why.
 pub(crate) async fn examine(node: &Node) -> Vec<Check> {
-    vec![criu(node), precopy(node), postcopy(node), state_dir(node), sockets(node).await, links(node).await]
+    if node.criu.check_floor().is_err() {
+        return Vec::new();
+    }
+    let kernel = check("floor", Health::Good, "the kernel has the features of Linux 6.8");
+    vec![kernel, criu(node), precopy(node), postcopy(node), state_dir(node), sockets(node).await, links(node).await]
 }
 
 fn check(what: &str, state: Health, detail: impl Into<String>) -> Check {
@@ -19,29 +23,17 @@ fn check(what: &str, state: Health, detail: impl Into<String>) -> Check {
 }
 
 fn criu(node: &Node) -> Check {
-    let path = node.criu.path().display();
-    match node.criu.features() {
-        Ok(features) if features.complete() => check("criu", Health::Good, format!("{path}, {} with the MOSIX patches", features.version)),
-        Ok(features) => check("criu", Health::Slow, format!("{path}, {} without (all of) the MOSIX patches", features.version)),
+    let path = node.config.criu().unwrap_or_default();
+    let path = path.display();
+    match node.criu.version() {
+        Ok(version) => check("criu", Health::Good, format!("{path}, {version} with the MOSIX patches")),
         Err(error) => check("criu", Health::Missing, error.to_string()),
     }
 }
 
 fn precopy(node: &Node) -> Check {
     match node.precopy() {
-        Ok(Precopy::Patched { .. }) => {
-            check("pre-copy", Health::Good, "memory is copied while the process runs; it is frozen only for the remaining pages")
-        }
-        Ok(Precopy::Plain { lazy: true, .. }) => check(
-            "pre-copy",
-            Health::Slow,
-            "without the MOSIX patches: memory is copied while the process runs, but CRIU scans all of it again during the downtime, and for about 1 s per GiB after resuming, the process occasionally waits for its memory",
-        ),
-        Ok(Precopy::Plain { lazy: false, .. }) => check(
-            "pre-copy",
-            Health::Slow,
-            "without the MOSIX patches, and the kernel has no userfaultfd with events: memory is copied while the process runs, but all of it must be restored before the process resumes: about 1 s per GiB",
-        ),
+        Ok(_) => check("pre-copy", Health::Good, "memory is copied while the process runs; it is frozen only for the remaining pages"),
         Err(why) => check(
             "pre-copy",
             Health::Slow,
@@ -66,7 +58,7 @@ fn state_dir(node: &Node) -> Check {
     let dir = &node.config.state_dir;
     let is_memory = statfs(dir).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
     // All memory of a moving process passes through this directory.
-    let mode = node.precopy().map_or(MemoryMode::Images, |precopy| precopy.memory_mode());
+    let mode = node.memory_mode();
     let (free_bytes, total_bytes) = (room::usable_bytes(dir), memory_bytes("MemTotal"));
     if is_memory && room::of_memory(mode, total_bytes / 2) > free_bytes {
         let most = free_bytes >> 20;

@@ -77,7 +77,7 @@ pub(crate) fn run(program: &Path, uid: u32, session: i32) -> Result<()> {
             // The kernel takes the event of a killed process back.
             for event in if has_events { group.read_events().unwrap_or_default() } else { Vec::new() } {
                 let (pid, call) = (event.pid(), Call { group: group.clone(), event });
-                if pending.len() < MAX_PENDING && is_job(pid, uid, session) && mosix_exec::is_fresh(pid) {
+                if pending.len() < MAX_PENDING && is_job(pid, uid, session) && mosix_transfer::exec::is_fresh(pid) {
                     let call = Pending(Arc::new(Mutex::new(Some(call))));
                     pending.push_back((Instant::now() + ANSWER_LIMIT, call.clone()));
                     // Without a thread, the time limit allows the call.

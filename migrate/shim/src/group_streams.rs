@@ -10,7 +10,6 @@ use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Offer, Opening};
 use mosix_protocol::placement::Placement;
 use mosix_runtime::shared_connections::{Connection, Incoming};
 use mosix_runtime::{Node, same_files, trees};
-use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::PeerName;
 use serde::de::DeserializeOwned;
@@ -39,17 +38,12 @@ async fn serve_incoming(host: &Rc<Host>, mut incoming: Incoming, offers: &Cell<u
         Opening::SharedOffer { group } => {
             offers.update(|count| count + 1);
             let route = node.shared_connections.accept_offer(&mut incoming, group).await?;
-            if route.capabilities().has(Capability::Placements) {
-                let placement: &mut Placement = placement.insert(read_in_time(node, &mut incoming.stream).await?);
-                if route.capabilities().has(Capability::Environments) {
-                    placement.sharing = read_in_time(node, &mut incoming.stream).await?;
-                }
-            }
+            placement = Some(read_in_time(node, &mut incoming.stream).await?);
             (Some(route), read_opening(node, &mut incoming.stream).await?)
         }
         opening => (None, opening),
     };
-    serve_with(host, incoming.capabilities(), Box::new(incoming.stream), incoming.peer, opening, placement).await
+    serve(host, Box::new(incoming.stream), incoming.peer, opening, placement).await
 }
 
 /// Reads the first message of a stream.
@@ -65,17 +59,6 @@ async fn read_in_time<T: DeserializeOwned>(node: &Node, stream: &mut impl Connec
 /// Serves a stream until it ends.
 pub(crate) async fn serve(
     host: &Rc<Host>,
-    capabilities: Capabilities,
-    stream: Box<dyn Connection>,
-    peer: PeerName,
-    opening: Opening,
-) -> Result<()> {
-    serve_with(host, capabilities, stream, peer, opening, None).await
-}
-
-async fn serve_with(
-    host: &Rc<Host>,
-    capabilities: Capabilities,
     mut stream: Box<dyn Connection>,
     peer: PeerName,
     opening: Opening,
@@ -84,11 +67,11 @@ async fn serve_with(
     match opening {
         Opening::Offer(offer) => {
             let trees = placement.as_ref().and_then(|placement| placement.trees.clone()).unwrap_or_default();
-            accept_offer(host, capabilities, stream, peer, *offer, trees, placement).await
+            accept_offer(host, stream, peer, *offer, trees, placement).await
         }
         Opening::Trees(paths) => {
             let (offer, trees) = trees::answer(&host.node, &mut stream, paths).await?;
-            accept_offer(host, capabilities, stream, peer, offer, trees, placement).await
+            accept_offer(host, stream, peer, offer, trees, placement).await
         }
         Opening::Settings { group } => mosix_holder::settings::serve(host, stream, &peer.name, group).await,
         Opening::OpenFiles { group, files } => mosix_holder::open_files::serve(host, stream, &peer.name, group, files).await,
@@ -107,7 +90,6 @@ async fn serve_with(
 
 async fn accept_offer(
     host: &Rc<Host>,
-    capabilities: Capabilities,
     stream: Box<dyn Connection>,
     peer: PeerName,
     offer: Offer,
@@ -115,7 +97,6 @@ async fn accept_offer(
     placement: Option<Placement>,
 ) -> Result<()> {
     ensure!(offer.request.home.0 == peer.id, "{} offers a process of another home", peer.name);
-    let _known = host.node.homes.record(offer.stamp.group, capabilities);
     mosix_holder::take_job(host, stream, peer.name, offer, trees, placement).await
 }
 

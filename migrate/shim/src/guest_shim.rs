@@ -8,7 +8,7 @@
 //! ```
 //!
 //! No guest data passes through the node's shim, which may therefore crash and be replaced. The routes for passing connections are in the file system
-//! ([`mosix_runtime::routes`]). Guests offered by nodes of an older version run in the node's shim. Guests that have returned home run in the shim of their
+//! ([`mosix_runtime::routes`]). Guests offered from an unlisted address run in the node's shim. Guests that have returned home run in the shim of their
 //! session ([`crate::session_shim`]), which is started ([`crate::launch`]) and reached in the same way.
 
 use std::rc::Rc;
@@ -20,6 +20,7 @@ use mosix_holder::{Host, evict_all};
 use mosix_home::Home;
 use mosix_protocol::local::{Hello, guests_dir};
 use mosix_runtime::Node;
+use mosix_runtime::programs::Programs;
 use mosix_runtime::routes::{self, Routes};
 use mosix_wire::cluster::Identity;
 use tokio::io::AsyncWriteExt;
@@ -40,10 +41,11 @@ const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries a guest until it exits, moves on, or is refused.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
-    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
+    let Inherited { start: Start { edition, programs, precopy, .. }, parent, output } = inherited;
     let mut parent = UnixStream::from_std(parent)?;
     let (routes, passed) = Routes::bind(guests_dir(&config.state_dir))?;
-    let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
+    let programs = Programs::inherited(programs, &config.state_dir)?;
+    let mut node = Node::new((config, edition.clone(), programs), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
     let node = Rc::new(node);
     let host = Rc::new(Host::new(Rc::new(Home::new(&node))));

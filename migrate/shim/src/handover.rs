@@ -71,7 +71,7 @@ pub(crate) fn announce(host: &Rc<Host>, control: &Path) -> Result<()> {
     let own = host.home.deputies.borrow().values().map(|deputy| deputy.info.borrow().group).collect::<Vec<_>>();
     let groups = own.into_iter().chain(host.guests.borrow().keys().copied()).collect();
     let never_ran = host.never_ran.borrow().iter().copied().collect();
-    let record = Predecessor { pid, control: control.to_owned(), files, groups, never_ran, is_shim: true };
+    let record = Predecessor { pid, control: control.to_owned(), files, groups, never_ran };
     let file = dir.join(format!("{pid}.json"));
     std::fs::write(&file, serde_json::to_vec(&record)?).with_context(|| format!("cannot write {}", file.display()))?;
     spawn_local(receive(host.clone(), listener));

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::io::Read;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result};
 use mosix_holder::MAX_GUESTS;
 use mosix_protocol::local::{Edition, FromShim, guests_dir, sessions_dir};
-use mosix_runtime::{Node, routes, sys};
+use mosix_runtime::{Node, programs, routes, sys};
 use mosix_sys::job_namespace::JobNamespace;
 use mosix_transfer::Precopy;
 use mosix_transfer::follow::OWN_PROGRAM;
@@ -38,6 +38,8 @@ pub(crate) struct Start {
     pub(crate) file: PathBuf,
     /// Program and configuration, including the configuration's text.
     pub(crate) edition: Edition,
+    /// The inherited descriptors of the agent and of CRIU.
+    pub(crate) programs: [RawFd; 2],
     /// The pre-copy method, or the reason why all memory must go into the images.
     pub(crate) precopy: Result<Precopy, String>,
 }
@@ -77,7 +79,7 @@ impl Inherited {
 pub(crate) fn needs_own_shim(node: &Node, from: IpAddr) -> bool {
     let is_member =
         || node.identity.members().iter().flat_map(Member::addresses).any(|address| address.to_canonical() == from.to_canonical());
-    node.scheduler.meets_others() && !node.closing.get() && node.guest_shims() < MAX_GUESTS && is_member()
+    !node.closing.get() && node.guest_shims() < MAX_GUESTS && is_member()
 }
 
 /// Starts a shim for the process offered on this connection. Resolves when authentication of the peer has succeeded or failed.
@@ -125,7 +127,7 @@ pub(crate) async fn serve_networks(node: &Rc<Node>, listener: OwnedFd) -> Result
 /// Starts a shim with these arguments and standard output. Returns its pid and the connection to it ([`Inherited::parent`]) once it listens, or `None` if it
 /// exits before that; it then reports the reason itself.
 async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Option<(i32, UnixStream)>> {
-    let (child, connection) = execute(arguments, output)?;
+    let (child, connection) = execute(node, arguments, output)?;
     let pid = child.id() as i32;
     spawn_local(watch(node.clone(), pid, Some(child)));
     configure(node, pid, connection).await
@@ -133,7 +135,7 @@ async fn spawn(node: &Rc<Node>, arguments: &[&str], output: Stdio) -> Result<Opt
 
 /// The same for a [shim in a job's namespaces](crate::job_shim).
 async fn spawn_in_job(node: &Rc<Node>, namespace: &JobNamespace) -> Result<Option<(i32, UnixStream)>> {
-    let (starter, connection) = execute(&["--enter-job", &namespace.init().to_string()], Stdio::piped())?;
+    let (starter, connection) = execute(node, &["--enter-job", &namespace.init().to_string()], Stdio::piped())?;
     let output = spawn_blocking(|| starter.wait_with_output()).await??;
     let Ok(pid) = String::from_utf8_lossy(&output.stdout).trim().parse() else { return Ok(None) };
     spawn_local(watch(node.clone(), pid, None));
@@ -141,18 +143,25 @@ async fn spawn_in_job(node: &Rc<Node>, namespace: &JobNamespace) -> Result<Optio
 }
 
 /// Runs this program. Returns the other end of its standard input, too.
-fn execute(arguments: &[&str], output: Stdio) -> Result<(Child, StdUnixStream)> {
+fn execute(node: &Node, arguments: &[&str], output: Stdio) -> Result<(Child, StdUnixStream)> {
     let (ours, theirs) = StdUnixStream::pair().context("cannot create a socket pair")?;
     ours.set_nonblocking(true)?;
     let mut command = Command::new(OWN_PROGRAM);
     command.arg0("mosix-shim").args(arguments).stdin(OwnedFd::from(theirs)).stdout(output).stderr(Stdio::inherit());
+    mosix_sys::sys::inherit(&mut command, node.programs.descriptors().into());
+    programs::remove_stale(&node.config.state_dir);
     let child = command.spawn().context("cannot start another mosix-shim")?;
     Ok((child, ours))
 }
 
 /// Sends a new shim its parameters, and waits until it listens.
 async fn configure(node: &Node, pid: i32, connection: StdUnixStream) -> Result<Option<(i32, UnixStream)>> {
-    let start = Start { file: node.config.file.clone(), edition: node.edition.clone(), precopy: node.precopy() };
+    let start = Start {
+        file: node.config.file.clone(),
+        edition: node.edition.clone(),
+        programs: node.programs.descriptors(),
+        precopy: node.precopy(),
+    };
     let mut parent = UnixStream::from_std(connection)?;
     // If the child has exited, the read below fails.
     let _ = parent.write_all(&serde_json::to_vec(&start)?).await;

@@ -45,12 +45,13 @@ use control::Control;
 use journal::Journal;
 use launch::Inherited;
 use mosix_config::Config;
-use mosix_criu::{Criu, OLDEST};
+use mosix_criu::Criu;
 use mosix_holder::Host;
 use mosix_home::Home;
 use mosix_protocol::local::{Edition, FromShim, Hello};
 use mosix_protocol::pace;
-use mosix_runtime::{Node, predecessors, routes, sys};
+use mosix_runtime::programs::Programs;
+use mosix_runtime::{Node, predecessors, routes};
 use mosix_sys::{fd_table, modes};
 use mosix_transfer::follow::OWN_PROGRAM;
 use mosix_wire::cluster::Identity;
@@ -70,7 +71,7 @@ const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
-    sys::keep_memory_small();
+    mosix_sys::allocator::keep_memory_small();
     modes::keep_files_private();
     let args = Arguments::parse();
     if let Some(pid) = args.take_userfaultfd {
@@ -107,6 +108,11 @@ fn start(args: &Arguments) -> Result<()> {
     if args.check {
         let criu = Criu::at(config.criu()?);
         modes::create_public_dirs(&config.state_dir).with_context(|| format!("cannot create {}", config.state_dir.display()))?;
+        // Below the floor the node is to exchange no processes, so the present shim must not stay.
+        if mosix_sys::kernel::check_floor().is_err() {
+            return Ok(());
+        }
+        criu.require_patches()?;
         return check_criu(&criu);
     }
     let filter = config.log_filter("mosix_shim", &["home", "holder", "paging", "runtime", "transfer"]);
@@ -170,23 +176,32 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     let mut held = predecessors::groups(&predecessors);
     held.extend(routes::groups(&config.state_dir));
     let is_alone = predecessors.is_empty() && !routes::has_sessions(&config.state_dir);
-    recover::run(&config.state_dir, found, &held, is_alone)?;
+    recover::run(found, &held, is_alone)?;
     leave_unit(&cgroups.home);
     if !is_alone {
         tokio::task::spawn_blocking(move || recover::kill_abandoned_stubs(&cgroups));
     }
-    let edition = Edition::of(Path::new(OWN_PROGRAM), &config.file).context("cannot read the program and the configuration")?;
-    let criu = Criu::at(config.criu()?);
-    let precopy = mosix_runtime::find_precopy(&config, &criu);
-    let node = Rc::new(Node::new((config, edition.clone()), identity, predecessors, precopy)?);
-    check_criu(&criu)?;
+    let programs = Programs::installed(&config)?;
+    let edition = Edition::of(Path::new(OWN_PROGRAM), [programs.agent(), programs.criu()], &config.file);
+    let edition = edition.context("cannot read the programs and the configuration")?;
+    let below_floor = Criu::at(config.criu()?).check_floor().err();
+    let criu = Criu::at(programs.criu());
+    let precopy = below_floor.clone().map_or_else(|| mosix_runtime::find_precopy(&config, &criu), Err);
+    let node = Rc::new(Node::new((config, edition.clone(), programs), identity, predecessors, precopy)?);
+    match &below_floor {
+        Some(why) => tracing::error!("this node exchanges no processes: {why}"),
+        None => {
+            check_criu(&criu)?;
+            spawn_local(mosix_runtime::find_precopy_later(node.clone()));
+        }
+    }
     launch::adopt_existing(&node);
     let home = Rc::new(Home::new(&node));
     let host = Rc::new(Host::new(home.clone()));
     let listener = port::bind(&node).await?;
     let (commands, mut orders) = mpsc::unbounded_channel();
     let pid = std::process::id() as i32;
-    let hello = Hello { is_retired: false, starts_sessions: true, ..Hello::beside_the_nodes(pid, edition) };
+    let hello = Hello { is_retired: false, below_floor, ..Hello::beside_the_nodes(pid, edition) };
     let control = Control::bind(&node.config.state_dir, hello, commands)?;
     let path = control.path.clone();
     network_shim::listen(&node)?;
@@ -195,7 +210,6 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     spawn_local(handover::watch(node.clone()));
     spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
-    spawn_local(mosix_runtime::find_precopy_later(node.clone()));
     spawn_local(keep_pids_free(home.clone()));
     spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
@@ -304,13 +318,10 @@ fn index_software(config: &Config) {
     }
 }
 
-/// Checks that CRIU is recent enough and works. This also fills its cache of kernel features, which speeds up every later run.
+/// Checks that CRIU works. This also fills its cache of kernel features, which speeds up every later run.
 fn check_criu(criu: &Criu) -> Result<()> {
     let version = criu.version()?;
-    if version < OLDEST {
-        bail!("{} is version {version}; at least {OLDEST} is needed", criu.path().display());
-    }
     criu.check().context("CRIU does not work on this kernel")?;
-    tracing::info!(%version, path = %criu.path().display(), "CRIU works");
+    tracing::info!(%version, "CRIU works");
     Ok(())
 }

@@ -19,6 +19,7 @@ use mosix_config::Config;
 use mosix_holder::Host;
 use mosix_home::Home;
 use mosix_protocol::local::{Hello, sessions_dir};
+use mosix_runtime::programs::Programs;
 use mosix_runtime::routes::{self, Routes};
 use mosix_runtime::{Node, predecessors, sys};
 use mosix_wire::cluster::Identity;
@@ -92,14 +93,15 @@ pub(crate) async fn lanes(node: &Node) -> Vec<mosix_home::Link> {
 
 /// Serves deputies until none needs this shim.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited) -> Result<()> {
-    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
+    let Inherited { start: Start { edition, programs, precopy, .. }, parent, output } = inherited;
     let parent_pid = parent_id();
     let steering = SteeringLock::acquire(&config.state_dir)?;
     // Through this entry `mosixd` finds the shim, and the node's shim finds its leftovers.
     let (routes, _unused_listener) = Routes::bind(sessions_dir(&config.state_dir))?;
     let predecessors = predecessors::find(&config.state_dir);
     let is_alone = steering.is_alone && predecessors.is_empty();
-    let mut node = Node::new((config, edition.clone()), identity, predecessors, precopy)?;
+    let programs = Programs::inherited(programs, &config.state_dir)?;
+    let mut node = Node::new((config, edition.clone(), programs), identity, predecessors, precopy)?;
     (node.routes, node.steers_alone) = (Some(routes), is_alone);
     let node = Rc::new(node);
     let host = Rc::new(Host::new(Rc::new(Home::new(&node))));

@@ -14,8 +14,7 @@ use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
 use mosix_protocol::streams::{self, ACCEPT_PAUSE};
 use mosix_protocol::subject::Subject;
 use mosix_protocol::{keepalive, paging};
-use mosix_runtime::{Node, routes, same_files, shared_connections};
-use mosix_wire::capabilities::Capabilities;
+use mosix_runtime::{Node, routes, shared_connections};
 use mosix_wire::join::Joining;
 use mosix_wire::tls::{Accepted, PeerName, Stream};
 use mosix_wire::{frame, subject, transport};
@@ -135,10 +134,8 @@ pub(crate) async fn accept_passed<T>(host: &Rc<Host>, connection: OwnedFd, permi
         .context("timed out waiting for the opening message")??;
     drop(permit);
     match first {
-        Introduction { id, opening: Opening::Bridge { home, to, number }, .. } => {
-            mosix_holder::call(host, id, &home, to, number, Box::new(local)).await
-        }
-        Introduction { opening, .. } => bail!("{opening:?} needs a connection between nodes"),
+        Opening::Bridge { home, to, number } => mosix_holder::call(host, host.node.id().0, &home, to, number, Box::new(local)).await,
+        opening => bail!("{opening:?} needs a connection between nodes"),
     }
 }
 
@@ -147,7 +144,12 @@ async fn accept<T>(host: &Rc<Host>, tcp: TcpStream, pending: T) -> Result<()> {
     let opened = open(&host.node, tcp).await;
     drop(pending);
     match opened? {
-        Opened::Member(stream, peer, opening) => dispatch(host, *stream, peer, opening).await,
+        Opened::Member(stream, peer, opening) => serve_one(host, *stream, peer, opening).await,
+        Opened::Unnumbered(stream, peer) => {
+            // Checkpoints and jobs are large, and nobody is frozen for them.
+            stream.get_ref().0.yield_to_others();
+            forward_to_daemon(&host.node, *stream, peer, None).await
+        }
         Opened::Joining(joining) => answer_join(&host.node, *joining).await,
     }
 }
@@ -155,6 +157,7 @@ async fn accept<T>(host: &Rc<Host>, tcp: TcpStream, pending: T) -> Result<()> {
 /// The peer and purpose of a connection.
 enum Opened {
     Member(Box<Stream>, PeerName, Opening),
+    Unnumbered(Box<Stream>, PeerName),
     Joining(Box<Joining>),
 }
 
@@ -162,39 +165,11 @@ async fn open(node: &Node, tcp: TcpStream) -> Result<Opened> {
     let limit = node.config.connect_timeout();
     let (mut stream, peer) = match node.tls.accept_any(tcp, limit).await? {
         Accepted::Member(stream, peer) => (stream, peer),
+        Accepted::Unnumbered(stream, peer) => return Ok(Opened::Unnumbered(stream, peer)),
         Accepted::Joining(joining) => return Ok(Opened::Joining(joining)),
     };
     let opening = group_streams::read_opening(node, &mut stream).await?;
     Ok(Opened::Member(stream, peer, opening))
-}
-
-async fn dispatch(host: &Rc<Host>, stream: Stream, peer: PeerName, opening: Opening) -> Result<()> {
-    match (opening, host.node.routes.is_some()) {
-        (Opening::Relayed { name, id, opening }, _) if peer.id == host.node.id().0 => {
-            serve_one(host, stream, PeerName { name, id }, *opening).await
-        }
-        (Opening::Relayed { .. }, _) => bail!("{peer} may not relay connections for other nodes"),
-        (opening, false) if is_elsewhere(host, &opening) => relay(&host.node, stream, peer, opening).await,
-        (opening, _) => serve_one(host, stream, peer, opening).await,
-    }
-}
-
-/// Whether the stream concerns a group that another shim on this node has.
-fn is_elsewhere(host: &Host, opening: &Opening) -> bool {
-    match Subject::of(opening) {
-        Some(Subject::Group(group)) => !host.guests.borrow().contains_key(&group) && routes::has(&host.node.config.state_dir, group),
-        Some(Subject::Offer | Subject::Burst(_)) | None => false,
-    }
-}
-
-/// Relays a stream to the responsible shim. Nodes of an older version do not name the subject before the handshake, so their connections cannot be passed.
-async fn relay(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
-    let Some(subject) = Subject::of(&opening) else { return Ok(()) };
-    let mut shim = node.tls.connect_about(&subject.to_string(), node.identity.name(), node.config.connect_timeout()).await?;
-    frame::write_frame(&mut shim, &Opening::Relayed { name, id, opening: Box::new(opening) }).await?;
-    // Errors need no handling: both sides see the connection close.
-    let _ = copy_bidirectional(&mut stream, &mut shim).await;
-    Ok(())
 }
 
 async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening: Opening) -> Result<()> {
@@ -215,7 +190,7 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
         | Opening::Files { .. }
         | Opening::Recall { .. }
         | Opening::NeedsRoot { .. }
-        | Opening::Kills { .. } => group_streams::serve(host, Capabilities::of(&stream), Box::new(stream), peer, opening).await,
+        | Opening::Kills { .. } => group_streams::serve(host, Box::new(stream), peer, opening, None).await,
         Opening::Part(order) => mosix_holder::split_off(host, stream, peer.name, order).await,
         Opening::Direct { stamp, home, to } => {
             mosix_holder::direct::serve(host, stream, peer.name, home, stamp, to).await;
@@ -230,11 +205,6 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             Ok(stream.shutdown().await?)
         }
         Opening::OverdueRecall { group } => mosix_holder::serve_overdue_recall(host, stream, &peer.name, group).await,
-        Opening::Sees(files) => same_files::answer(stream, files, None).await,
-        Opening::SeesFor { stamp, files } => {
-            let agent = host.guests.borrow().get(&stamp.group).and_then(|guest| guest.info.borrow().agent_pid);
-            same_files::answer(stream, files, agent).await
-        }
         Opening::Body { stamp } => match mosix_home::receive_body(&host.home, stamp, &peer.name, stream).await {
             Some(stream) => mosix_holder::receive_body(host, stamp, &peer, stream).await,
             None => Ok(()),
@@ -243,30 +213,26 @@ async fn serve_one(host: &Rc<Host>, mut stream: Stream, peer: PeerName, opening:
             Some(stream) => mosix_holder::receive_page_stream(host, stamp, &peer, stream, is_urgent).await,
             None => Ok(()),
         },
-        Opening::KnowsPostCopy { group } if mosix_home::has_group(&host.home, group) => Ok(frame::write_frame(&mut stream, &true).await?),
-        Opening::KnowsPostCopy { .. } => Ok(stream.shutdown().await?),
         Opening::Tunnel { stamp } => mosix_holder::connect_tunnel(host, stamp, &peer, stream).await,
-        opening @ (Opening::Record
-        | Opening::Membership(_)
-        | Opening::Pair
-        | Opening::Affinities(_)
-        | Opening::Checkpoint
-        | Opening::Jobs) => forward_to_daemon(&host.node, stream, peer, opening).await,
+        opening @ (Opening::Record | Opening::Pair | Opening::Affinities(_)) => {
+            forward_to_daemon(&host.node, stream, peer, Some(opening)).await
+        }
         Opening::Bandwidth => mosix_protocol::bandwidth::answer(stream).await,
-        Opening::Relayed { .. } => bail!("the connection was relayed twice"),
     }
 }
 
-/// Forwards a stream to `mosixd`. If that is not running, the stream is closed, as if the node were down.
-async fn forward_to_daemon(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Opening) -> Result<()> {
+/// Forwards a stream to `mosixd`. If that is not running, the stream is closed, as if the node were down. Only a numbered
+/// stream has an `opening`.
+async fn forward_to_daemon(node: &Node, mut stream: Stream, PeerName { name, id }: PeerName, opening: Option<Opening>) -> Result<()> {
     if !node.scheduler.is_connected() {
         return Ok(());
     }
-    if matches!(opening, Opening::Checkpoint | Opening::Jobs) {
-        stream.get_ref().0.yield_to_others();
-    }
     let mut other = UnixStream::connect(node.scheduler.socket()).await.context("mosixd does not take a connection")?;
-    frame::write_frame(&mut other, &Introduction { name, id, opening }).await?;
+    let protocol = if opening.is_some() { frame::PROTOCOL_VERSION } else { frame::UNNUMBERED };
+    frame::write_json(&mut other, &Introduction { name, id, protocol }).await?;
+    if let Some(opening) = opening {
+        frame::write_frame(&mut other, &opening).await?;
+    }
     // Errors need no handling: both sides see the connection close.
     let _ = copy_bidirectional(&mut stream, &mut other).await;
     Ok(())

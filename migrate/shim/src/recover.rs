@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use mosix_commit::{MigrationId, Record};
 use mosix_config::{CgroupRoots, Config};
 use mosix_criu::freezer::Freezer;
 use mosix_runtime::cgroups::{remove_in_background, remove_when_empty};
@@ -58,13 +57,13 @@ fn image_parents(config: &Config) -> Vec<PathBuf> {
 ///
 /// # Errors
 /// Images cannot be removed. A freezer that cannot be released is only logged.
-pub(crate) fn run(state_dir: &Path, found: Leftovers, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
+pub(crate) fn run(found: Leftovers, held: &BTreeSet<u64>, is_alone: bool) -> Result<()> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let is_held = |path: &PathBuf| group_of(&name(path)).is_some_and(|group| held.contains(&group));
     for dir in found.freezers.iter().filter(|dir| !is_held(dir)) {
         let name = name(dir);
         if name.starts_with(HOME_PREFIX) && group_of(&name).is_some() {
-            release(state_dir, dir);
+            release(dir);
         } else if name.starts_with(GUEST_PREFIX) {
             // Its agent ended with the old shim, and everything in the agent's pid namespace with it.
             remove_in_background(freezers_of(dir));
@@ -89,7 +88,7 @@ pub(crate) fn clean_up(cgroups: &CgroupRoots, config: &Config, groups: &BTreeSet
     // A CRIU or agent that was just starting may still create freezers and images.
     for _ in 0..CLEANUP_SCANS {
         for dir in leftovers_of(groups, cgroups.all(), HOME_PREFIX) {
-            release(&config.state_dir, &dir);
+            release(&dir);
         }
         leftovers_of(groups, cgroups.all(), GUEST_PREFIX)
             .iter()
@@ -155,29 +154,6 @@ fn leftovers_of<'a>(groups: &BTreeSet<u64>, dirs: impl IntoIterator<Item = &'a P
     entries.filter(|entry| is_left(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
 }
 
-/// Whether a shim of an earlier version has committed the move of a group. Such shims append their records to a log instead of marking the freezer, and keep
-/// running after an upgrade.
-fn is_committed_in_log(log: &str, group: u64) -> bool {
-    #[derive(serde::Deserialize)]
-    struct Line {
-        stamp: MigrationId,
-        record: Record,
-    }
-    // The record of an incomplete line never took effect.
-    let mut lines = log.lines().rev().filter_map(|line| serde_json::from_str::<Line>(line).ok());
-    lines.find(|line| line.stamp.group == group).is_some_and(|line| line.record != Record::Aborted)
-}
-
-/// Whether the copy of the processes in this freezer runs, or has run, elsewhere.
-fn is_committed(state_dir: &Path, freezer: &Freezer) -> std::io::Result<bool> {
-    let log = match std::fs::read(state_dir.join("commit.log")) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        log => log?,
-    };
-    let group = freezer.dir().file_name().and_then(|name| group_of(&name.to_string_lossy()));
-    Ok(freezer.is_committed()? || group.is_some_and(|group| is_committed_in_log(&String::from_utf8_lossy(&log), group)))
-}
-
 /// The freezers of the groups split off a guest, followed by the guest's own.
 fn freezers_of(guest: &Path) -> Vec<Freezer> {
     let below = std::fs::read_dir(guest).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
@@ -189,9 +165,9 @@ fn group_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.split('-').nth(1)?, 16).ok()
 }
 
-fn release(state_dir: &Path, dir: &Path) {
+fn release(dir: &Path) {
     let freezer = Freezer::known(dir);
-    let committed = match is_committed(state_dir, &freezer) {
+    let committed = match freezer.is_committed() {
         Ok(committed) => committed,
         Err(error) => return tracing::error!("the processes in {} stay frozen until the next start of mosix-shim: {error}", dir.display()),
     };
@@ -213,19 +189,4 @@ fn release(state_dir: &Path, dir: &Path) {
         let _ = std::fs::write(dir.join("../../cgroup.procs"), pid.to_string());
     }
     remove_in_background(vec![freezer]);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_complete_record_of_an_older_shim_counts() {
-        let log = r#"
-{"stamp":{"group":1,"epoch":1},"record":"Committed"}
-{"stamp":{"group":2,"epoch":1},"record":"Committed"}
-{"stamp":{"group":1,"epoch":1},"record":"Aborted"}
-{"stamp":{"group":2,"epoch":1},"record":"Abo"#;
-        assert_eq!([1, 2, 3].map(|group| is_committed_in_log(log, group)), [false, true, false]);
-    }
 }

@@ -15,6 +15,7 @@ use mosix_holder::Host;
 use mosix_home::Home;
 use mosix_protocol::local::{FromShim, Hello, sessions_dir};
 use mosix_runtime::Node;
+use mosix_runtime::programs::Programs;
 use mosix_runtime::routes::{self, Routes};
 use mosix_sys::job_namespace::outsiders;
 use mosix_wire::cluster::Identity;
@@ -35,9 +36,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Carries the processes of a session until the last of them has ended.
 pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited, session: i32, is_in_job: bool) -> Result<()> {
-    let Inherited { start: Start { edition, precopy, .. }, parent, output } = inherited;
+    let Inherited { start: Start { edition, programs, precopy, .. }, parent, output } = inherited;
     let (routes, passed) = Routes::bind(sessions_dir(&config.state_dir))?;
-    let mut node = Node::new((config, edition.clone()), identity, Vec::new(), precopy)?;
+    let programs = Programs::inherited(programs, &config.state_dir)?;
+    let mut node = Node::new((config, edition.clone(), programs), identity, Vec::new(), precopy)?;
     node.routes = Some(routes);
     let node = Rc::new(node);
     let home = Rc::new(Home::new(&node));

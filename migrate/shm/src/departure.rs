@@ -22,8 +22,6 @@ use serde::{Deserialize, Serialize};
 
 /// In the image directory: the list of objects.
 const LIST: &str = "home-memory";
-/// Begins a list with arrays. It is no valid length, so a node that cannot serve arrays refuses the list.
-const HAS_ARRAYS: [u8; 12] = [0xff; 12];
 /// Extended attribute of a stand-in: the original.
 const ORIGINAL: &str = "trusted.mosix.original";
 const MAX_ORIGINAL_BYTES: usize = 1024;
@@ -146,8 +144,7 @@ pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
         return Err(io::Error::other(format!("the process shares more than {MAX_OBJECTS} semaphores with other processes, so it stays")));
     }
     if !objects.is_empty() {
-        let start = if objects.iter().any(|object| object.kind() == Some(Kind::Array)) { HAS_ARRAYS.to_vec() } else { Vec::new() };
-        fs::write(dir.join(LIST), postcard::to_extend(&objects, start).map_err(io::Error::other)?)?;
+        fs::write(dir.join(LIST), postcard::to_stdvec(&objects).map_err(io::Error::other)?)?;
     }
     Ok(Listed(all.into_keys().collect()))
 }
@@ -158,7 +155,7 @@ pub fn list(pids: &[i32], dir: &Path) -> io::Result<Listed> {
 /// The list cannot be read.
 pub fn listed(dir: &Path) -> io::Result<Vec<Object>> {
     match fs::read(dir.join(LIST)) {
-        Ok(bytes) => postcard::from_bytes(bytes.strip_prefix(&HAS_ARRAYS).unwrap_or(&bytes)).map_err(io::Error::other),
+        Ok(bytes) => postcard::from_bytes(&bytes).map_err(io::Error::other),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }

@@ -22,7 +22,6 @@ pub struct AdoptError {
 /// Why a process could not be adopted.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AdoptReason {
     /// The cgroup is not frozen, so nothing was touched.
     #[error("its cgroup is not frozen; write 1 to cgroup.freeze and wait for `frozen 1` first")]
@@ -127,7 +126,6 @@ impl From<Failure> for AdoptReason {
 /// An order for a stub was not carried out.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StubError {
     /// No stub of this watcher has that pid. Nothing was done.
     #[error("{pid} is not a stub watched here (it may have exited, or was never adopted)")]

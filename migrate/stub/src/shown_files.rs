@@ -16,7 +16,6 @@ use crate::with_user_namespace;
 
 /// Changes to the files that a stub shows. It resolves the paths itself, with its own permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ShownFiles {
     /// A new program.
     pub program: Option<PathBuf>,

@@ -81,17 +81,16 @@ impl Watcher {
     ///
     /// `swallow` and `on_event`: see [`Member`]. When it returns an error, the process is frozen and did not run.
     pub fn adopt(&self, pid: i32, freezer_dir: &Path, swallow: &[i32], on_event: Box<dyn Fn(StubEvent) + Send>) -> Result<(), AdoptError> {
-        self.adopt_group(vec![Member { pid, swallow: swallow.to_vec(), was_stopped: false, has_alarm: false, on_event }], freezer_dir)
+        self.adopt_group(
+            vec![Member { pid, swallow: swallow.to_vec(), was_stopped: false, has_alarm: false, on_event }],
+            freezer_dir,
+            KeptMemory::new(),
+        )
     }
 
     /// Makes stubs of all processes in the frozen cgroup `freezer_dir`, thaws it and watches them. Stubs made
-    /// earlier may be in it too. On errors see [`AdoptError`].
-    pub fn adopt_group(&self, members: Vec<Member>, freezer_dir: &Path) -> Result<(), AdoptError> {
-        self.adopt_with_memory(members, freezer_dir, KeptMemory::new())
-    }
-
-    /// As [`Self::adopt_group`], but the stubs keep the memory `kept` until [`Self::free_memory`].
-    pub fn adopt_with_memory(&self, members: Vec<Member>, freezer_dir: &Path, kept: KeptMemory) -> Result<(), AdoptError> {
+    /// earlier may be in it too. They keep the memory `kept` until [`Self::free_memory`]. On errors see [`AdoptError`].
+    pub fn adopt_group(&self, members: Vec<Member>, freezer_dir: &Path, kept: KeptMemory) -> Result<(), AdoptError> {
         let first = members.first().map_or(0, |member| member.pid);
         let dir = freezer_dir.to_path_buf();
         let done = self.order(ADOPT_LIMIT * 2, first, move |keeper| keeper.adopt(members, &dir, &kept));

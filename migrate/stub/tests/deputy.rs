@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use mosix_stub::{AdoptReason, End, RecordLock, StubError, StubEvent, Watcher};
+use mosix_stub::{AdoptReason, End, KeptMemory, RecordLock, StubError, StubEvent, Watcher};
 
 mod bed;
 mod births;
@@ -283,7 +283,7 @@ fn deputy_of_a_stopped_program_tells_that_it_was_continued() {
             if delay_us == 0 {
                 bed.wait("continued", || !bed.status("State").starts_with('T'));
             }
-            watcher.adopt_group(vec![member], &bed.cgroup).unwrap();
+            watcher.adopt_group(vec![member], &bed.cgroup, KeptMemory::new()).unwrap();
         });
         assert_eq!(signal(&events).0, libc::SIGCONT, "after {delay_us} us");
         bed.wait("pause", || bed.status("State").starts_with('S'));
@@ -367,7 +367,7 @@ fn deputy_group_in_one_cgroup() {
         has_alarm: false,
         on_event: Box::new(|_| ()),
     });
-    watcher.adopt_group(members.into(), &first.cgroup).unwrap();
+    watcher.adopt_group(members.into(), &first.cgroup, KeptMemory::new()).unwrap();
     assert_eq!((first.threads(), second.threads()), (1, 1));
     assert!(first.counters() == counted);
 }

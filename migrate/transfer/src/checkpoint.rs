@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
 use mosix_attributes::carried::Group;
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::PstreeItem;
@@ -14,7 +15,6 @@ use mosix_criu::images::{mapped, processes_in, unnamed};
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
-use mosix_wire::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
 use crate::dump_inputs::check_mappings_of;

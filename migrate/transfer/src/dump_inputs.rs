@@ -6,10 +6,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use mosix_criu::images::parent;
 use mosix_criu::{DumpOptions, MAX_TRUSTED_RANGES, Skeleton, TrustedRange, write_trusted};
-use mosix_pages::track::is_supported;
-use mosix_pages::{Source, TrackKind};
+use mosix_pages::Source;
 use mosix_protocol::peer::Trusted;
 use mosix_protocol::shared_memory::StandIn;
 use mosix_sys::procfs::MapEntry;
@@ -19,8 +17,6 @@ use crate::far::Far;
 
 /// Subfolder of the image folder, of which only the plain files are sent.
 const FOLDER: &str = "aside";
-/// Parent images that claim all memory; path relative to the image folder.
-const CLAIMED: &str = "aside/claimed";
 
 /// CRIU does not dump protection keys, so the restored program could no longer change the protection of its memory.
 const PROTECTED: &str =
@@ -29,54 +25,35 @@ const PROTECTED: &str =
 /// CRIU dumps neither the pages that a userfaultfd has not supplied yet nor the registration, so the restored program would read zeros.
 const SUPPLIED: &str = "the process has memory whose pages another process supplies (userfaultfd), which cannot be carried: it can move when it has unmapped that";
 
-/// The input files, by kind of CRIU.
-pub(super) enum DumpInputs {
-    Patched {
-        trust: PathBuf,
-        smaps: PathBuf,
-        kerndat: PathBuf,
-    },
-    Plain {
-        claimed: PathBuf,
-        kerndat_dir: PathBuf,
-        /// The kernel tracks written pages (soft-dirty), and CRIU evaluates these marks.
-        reset_marks: bool,
-    },
+/// The input files.
+pub(super) struct DumpInputs {
+    trust: PathBuf,
+    smaps: PathBuf,
+    kerndat: PathBuf,
 }
 
 impl DumpInputs {
-    /// Prepares the image folder `dir`. `track` is the method of change tracking.
-    pub(super) fn make(dir: &Path, precopy: &Precopy, track: Option<TrackKind>) -> Result<Self> {
+    /// Prepares the image folder `dir`.
+    pub(super) fn make(dir: &Path, precopy: &Precopy) -> Result<Self> {
         // Parents are not created: if the process has exited, `dir` has been removed, and nothing would remove it again.
         let make = |path: PathBuf| match fs::create_dir(&path) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error).context(format!("cannot create {}", path.display())),
             _ => Ok(path),
         };
         make(dir.join(FOLDER))?;
-        match precopy {
-            Precopy::Patched { kerndat, .. } => {
-                let smaps = make(dir.join(FOLDER).join("smaps"))?;
-                Ok(Self::Patched { trust: dir.join(FOLDER).join("trust"), smaps, kerndat: kerndat.clone() })
-            }
-            Precopy::Plain { kerndat_dir, .. } => {
-                let reset_marks = track != Some(TrackKind::SoftDirty) && is_supported(TrackKind::SoftDirty);
-                Ok(Self::Plain { claimed: make(dir.join(CLAIMED))?, kerndat_dir: kerndat_dir.clone(), reset_marks })
-            }
-        }
+        let smaps = make(dir.join(FOLDER).join("smaps"))?;
+        Ok(Self { trust: dir.join(FOLDER).join("trust"), smaps, kerndat: precopy.kerndat.clone() })
     }
 
     /// Adds the options that leave memory contents out of the images.
     pub(super) fn options<'a>(&'a self, common: DumpOptions<'a>) -> DumpOptions<'a> {
-        let common = DumpOptions { no_breakpoints: true, ..common };
-        match self {
-            Self::Patched { trust, smaps, kerndat } => DumpOptions {
-                skeleton: Some(Skeleton::Patched { shared: false }),
-                trust: Some(trust),
-                smaps: Some(smaps),
-                kerndat: Some(kerndat),
-                ..common
-            },
-            Self::Plain { kerndat_dir, .. } => DumpOptions { skeleton: Some(Skeleton::Plain { parent: CLAIMED, kerndat_dir }), ..common },
+        DumpOptions {
+            skeleton: Some(Skeleton::Private),
+            trust: Some(&self.trust),
+            smaps: Some(&self.smaps),
+            kerndat: Some(&self.kerndat),
+            no_breakpoints: true,
+            ..common
         }
     }
 
@@ -86,30 +63,16 @@ impl DumpInputs {
     /// # Errors
     /// A file cannot be written, or a process has mappings that CRIU cannot carry.
     pub(super) fn complete(&self, source: &Source, far: &Far) -> Result<Vec<Trusted>> {
-        match self {
-            Self::Patched { trust, smaps, .. } => {
-                let trusted = trusted(source);
-                let private = trusted.iter().map(|&Trusted { pid, start, end }| TrustedRange { pid, start, end });
-                let ranges: Vec<TrustedRange> = source.segments().map(TrustedRange::shared).chain(private).collect();
-                write_trusted(trust, &ranges).context("cannot write the list of pre-copied memory ranges for CRIU")?;
-                for (pid, own_pid) in source.members() {
-                    let text = mappings(pid);
-                    check_mappings(&text, far.has(pid))?;
-                    fs::write(smaps.join(own_pid.to_string()), ranges_and_flags(&text)).context("cannot copy its mappings")?;
-                }
-                Ok(trusted)
-            }
-            Self::Plain { claimed, reset_marks, .. } => {
-                let pids: Vec<i32> = source.members().map(|(_, own_pid)| own_pid).collect();
-                parent::write(claimed, &pids, parent::Contents::None)?;
-                source.members().try_for_each(|(pid, _)| check_mappings_of(pid, far))?;
-                for (pid, _) in source.members().filter(|_| *reset_marks) {
-                    // CRIU then dumps only pages that are written from now on.
-                    fs::write(format!("/proc/{pid}/clear_refs"), "4").context("cannot clear the soft-dirty bits")?;
-                }
-                Ok(Vec::new())
-            }
+        let trusted = trusted(source);
+        let private = trusted.iter().map(|&Trusted { pid, start, end }| TrustedRange { pid, start, end });
+        let ranges: Vec<TrustedRange> = source.segments().map(TrustedRange::shared).chain(private).collect();
+        write_trusted(&self.trust, &ranges).context("cannot write the list of pre-copied memory ranges for CRIU")?;
+        for (pid, own_pid) in source.members() {
+            let text = mappings(pid);
+            check_mappings(&text, far.has(pid))?;
+            fs::write(self.smaps.join(own_pid.to_string()), ranges_and_flags(&text)).context("cannot copy its mappings")?;
         }
+        Ok(trusted)
     }
 }
 
@@ -183,10 +146,10 @@ mod tests {
     #[test]
     fn a_removed_image_directory_is_not_created_again() {
         let parent = tempfile::tempdir().unwrap();
-        let (dir, precopy) = (parent.path().join("hop"), Precopy::Patched { kerndat: PathBuf::new(), shared: false });
-        assert!(DumpInputs::make(&dir, &precopy, None).is_err() && !dir.exists());
+        let (dir, precopy) = (parent.path().join("hop"), Precopy { kerndat: PathBuf::new() });
+        assert!(DumpInputs::make(&dir, &precopy).is_err() && !dir.exists());
         fs::create_dir(&dir).unwrap();
-        assert!(DumpInputs::make(&dir, &precopy, None).is_ok());
+        assert!(DumpInputs::make(&dir, &precopy).is_ok());
     }
 
     #[test]

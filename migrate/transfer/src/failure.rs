@@ -1,13 +1,12 @@
 //! Gives each failure of a move its [`Cause`].
 //!
-//! The program in which an error arises classifies it by its type ([`classify`]), and sends the result ([`MoveError::encode`]). The receiver
-//! decodes it ([`from_text`], [`failure`]). Only the texts of CRIU ([`log`]) and of older releases ([`older`]) are recognised by their wording.
+//! The program in which an error arises classifies it by its type ([`classify`]), and sends the result. Only the texts of CRIU ([`log`]) are
+//! recognised by their wording.
 
 use mosix_criu::images::fpu::FitError;
 use mosix_criu::{CriuError, log};
 use mosix_eligibility::judging::JudgeError;
 use mosix_protocol::local::{Cause, MoveError};
-use mosix_wire::older::{self, RestoreFailure};
 
 /// Classifies an error of this program. The text is that of the whole chain, unless CRIU's message has a better explanation.
 pub fn classify(error: &anyhow::Error) -> MoveError {
@@ -23,9 +22,6 @@ pub fn classify(error: &anyhow::Error) -> MoveError {
         return MoveError::new(Cause::Unfit, why);
     }
     match error.downcast_ref() {
-        Some(CriuError::Refused { what: "restore", reason }) if log::lacks_io_uring(reason) => {
-            MoveError::new(Cause::Unfit, "the process has an io_uring, and this node's CRIU lacks the patch for it: update the node")
-        }
         Some(CriuError::Refused { what: "restore", reason }) => {
             explain(reason).unwrap_or_else(|| MoveError::new(restore_cause(reason), why))
         }
@@ -51,32 +47,8 @@ fn restore_cause(reason: &str) -> Cause {
     }
 }
 
-/// Decodes the reason in a message of another program.
-pub fn from_text(why: String) -> MoveError {
-    MoveError::try_decode(&why).unwrap_or_else(|| from_older(&why))
-}
-
-/// Older programs pass CRIU's messages on as they are.
-fn from_older(why: &str) -> MoveError {
-    explain(why).unwrap_or_else(|| MoveError::decode(why))
-}
-
-/// As [`from_text`], for the failure of a move to `target`. `refused`: the message says that the target's policy has declined.
-pub fn failure(target: &str, why: String, refused: bool) -> MoveError {
-    let error = MoveError::try_decode(&why).unwrap_or_else(|| {
-        let error = from_older(&why);
-        let cause = match older::restore_failure(target, &error.why) {
-            Some(RestoreFailure::Registers) => Cause::Unfit,
-            Some(RestoreFailure::Criu(reason)) => restore_cause(reason),
-            None => error.cause,
-        };
-        MoveError { cause, ..error }
-    });
-    if refused && error.cause == Cause::Failed { MoveError { cause: Cause::Refused, ..error } } else { error }
-}
-
 /// Keeps an error while only its text passes through a commit state machine or CRIU. The first one counts: later errors are its consequences.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct FirstError(Option<MoveError>);
 
 impl FirstError {
@@ -136,36 +108,10 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_reaches_home_whatever_the_wording() {
+    fn each_error_has_its_cause() {
         for (error, expected) in errors() {
-            let error = classify(&error);
-            for why in [error.why.clone(), "reworded".into(), format!("node2: try again; CRIU could not restore: {MISSING} {DANGLING}")] {
-                let received = failure("node2", MoveError { why: why.clone(), ..error.clone() }.encode(), false);
-                assert_eq!((received.why.clone(), decision(received)), (why, expected));
-            }
+            assert_eq!(decision(classify(&error)), expected, "{error:#}");
         }
-    }
-
-    #[test]
-    fn an_older_home_reaches_the_same_decision() {
-        for (error, expected) in errors() {
-            // More text after the suffix hides it, so that only the phrases count.
-            let why = classify(&error).context("node2").encode() + ".";
-            assert_eq!(decision(failure("node2", why.clone(), false)), expected, "{why}");
-        }
-    }
-
-    #[test]
-    fn reasons_of_older_nodes_are_recognised() {
-        let older = |why: &str| decision(failure("node2", why.into(), false));
-        assert_eq!(older(&format!("node2: CRIU could not restore: {MISSING}")), (Cause::MissesFile, false));
-        assert_eq!(older(&format!("node2: CRIU could not restore: {XSAVE}")), (Cause::Unfit, false));
-        assert_eq!(older(&format!("node2: CRIU could not restore: {SHORTAGE}")), (Cause::Failed, false));
-        assert_eq!(older("node2: thread 7 uses a shadow stack, which this node's CPU lacks"), (Cause::Unfit, false));
-        assert_eq!(older("node2: the body broke off"), (Cause::Failed, false));
-        assert_eq!(decision(failure("node2", "node2: the node is busy: try again soon".into(), true)), (Cause::Refused, true));
-        let error = from_text(format!("CRIU could not dump: {DANGLING}"));
-        assert!(!error.why.contains("CRIU") && error.is_transient, "{}", error.why);
     }
 
     #[test]
@@ -181,7 +127,7 @@ mod tests {
         };
         assert!(classify(&stays(true).into()).is_transient);
         for error in [stays(false).into(), anyhow::anyhow!("cannot open {name}"), CriuError::Vetoed(format!("{name} is locked")).into()] {
-            assert_eq!(decision(from_text(classify(&error).encode())), (Cause::Failed, false), "{error}");
+            assert_eq!(decision(classify(&error)), (Cause::Failed, false), "{error}");
         }
     }
 

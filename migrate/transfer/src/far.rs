@@ -86,7 +86,7 @@ impl Frozen {
             let covered: RangeSet = mappings.map(|it| it.range).collect();
             ensure!(
                 pages.iter().all(|(range, ())| covered.covers(range, ())),
-                "process {pid} has borrowed memory that a move cannot carry: that needs the patched CRIU, and large readable mappings. \
+                "process {pid} has borrowed memory that a move cannot carry: that needs large readable mappings. \
                  It can move when it fits into this node"
             );
         }

@@ -5,16 +5,13 @@
 //! registers. Killing a shim must not harm a process that has not moved yet, so the shim re-executes itself for this step ([`helper`]). The
 //! helper ends within milliseconds and is unlikely to be killed.
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use mosix_sys::descriptors;
 
 /// The running program, even if its file has been replaced or deleted.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -51,15 +48,7 @@ pub(crate) fn take(pid: i32) -> io::Result<OwnedFd> {
 }
 
 fn receive(from: &mut UnixStream) -> io::Result<OwnedFd> {
-    let mut byte = [0];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(&*from, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let fd = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
-        _ => None,
-    });
-    fd.map_or_else(
+    descriptors::receive(from.as_fd())?.map_or_else(
         || {
             let mut message = String::new();
             from.take(MAX_ERROR_BYTES).read_to_string(&mut message)?;
@@ -78,13 +67,7 @@ pub fn helper(pid: i32) -> ExitCode {
     let mut socket = UnixStream::from(socket);
     let taken = mosix_pages::track::take_userfaultfd(pid);
     let answered = match &taken {
-        Ok(fd) => {
-            let fds = [fd.as_fd()];
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&fds))
-                && sendmsg(&socket, &[IoSlice::new(b"+")], &mut control, SendFlags::NOSIGNAL).is_ok()
-        }
+        Ok(fd) => descriptors::send(socket.as_fd(), fd.as_fd()).is_ok(),
         Err(error) => socket.write_all(format!("-{error}").as_bytes()).is_ok(),
     };
     if taken.is_ok() && answered { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -5,7 +5,7 @@
 //! ```text
 //! send                                    receive
 //!   Opening::Body, Form       ------->      (event loop), then the thread
-//!   pages (mosix_pages::wire) ------->      into windows of the waiting CRIU, or the store (unpatched CRIU: all pages)
+//!   pages (mosix_pages::wire) ------->      into windows of the waiting CRIU, or the store
 //!      ... rounds while it runs ... the last one while it is frozen
 //!   File, its bytes; ...      ------->      into the image folder
 //!   End                       ------->      checks that everything has arrived; only then does CRIU continue
@@ -16,8 +16,8 @@
 //!
 //! A process that writes faster than the link carries leaves its changed pages at the source, and fetches them when it runs: [`postcopy`].
 //!
-//! [`send`] also triggers the dump. CRIU is run by a [`send::Dumper`]: by home's shim itself, or at a hop by the agent. How each end
-//! handles memory is its [`Precopy`]. If one of the two does not support page transfer, the images contain the memory, and all of it is
+//! [`send`] also triggers the dump. CRIU is run by a [`send::Dumper`]: by home's shim itself, or at a hop by the agent. If one
+//! of the two ends has no [`Precopy`], the images contain the memory, and all of it is
 //! sent in the blackout.
 
 pub mod admitted;
@@ -27,7 +27,7 @@ mod cpu_limit;
 mod descriptors;
 pub mod downtime_limits;
 mod dump_inputs;
-mod eventfds;
+pub mod exec;
 pub mod failure;
 pub mod far;
 pub mod files;

@@ -12,7 +12,7 @@ use mosix_eligibility::eligible::restraints;
 use mosix_stub::stub_image::is_stub;
 
 use crate::cpu_limit::CpuLimited;
-use crate::{eventfds, remote_flush};
+use crate::remote_flush;
 
 /// Longest time for a queried process to return to its wait.
 const WAIT_AGAIN: Duration = Duration::from_millis(100);
@@ -30,12 +30,8 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     prepare_partial_calls(pids);
     remote_flush::flush(pids)?;
     attributes.examine(pids);
-    let mut live_state = LiveState {
-        pids: pids.to_vec(),
-        limited: CpuLimited::among(pids)?,
-        restarts: Restarts::among(pids),
-        oom_scores: attributes.oom_scores(),
-    };
+    let mut live_state =
+        LiveState { limited: CpuLimited::among(pids)?, restarts: Restarts::among(pids), oom_scores: attributes.oom_scores() };
     // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
     let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
     let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
@@ -71,7 +67,6 @@ pub(crate) fn prepare_partial_calls(pids: &[i32]) {
 /// State that the copies need and that can only be read while the processes run.
 #[derive(Default)]
 pub(crate) struct LiveState {
-    pids: Vec<i32>,
     limited: CpuLimited,
     restarts: Restarts,
     oom_scores: OwnScores,
@@ -80,7 +75,6 @@ pub(crate) struct LiveState {
 impl LiveState {
     /// Stores the state in the image folder `dir`. The processes must be frozen.
     pub(crate) fn update_images(&self, dir: &Path) -> Result<()> {
-        eventfds::refuse_semaphores(&self.pids)?;
         self.limited.update_images(dir)?;
         if !self.oom_scores.is_empty() {
             mosix_criu::images::oom::give_back(dir, oom::FIRST, |pid| self.oom_scores.of(pid))?;

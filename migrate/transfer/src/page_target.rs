@@ -1,7 +1,7 @@
 //! Destination of the pages at the target node: the memory of the waiting CRIU, or files in the image folder.
 //!
 //! These files are *parent images* (`mosix_criu::images::parent`), to which CRIU's own images refer for pages that they do not contain: one
-//! store for each process, and one for each shared memory segment if CRIU cannot take these in advance. Requests to the waiting CRIU go
+//! store for each process, and one for each shared memory segment if the processes are rebuilt in their stubs. Requests to the waiting CRIU go
 //! through the guest's task.
 
 use std::collections::HashMap;
@@ -36,18 +36,11 @@ pub enum Windows {
     Made {
         /// Process ID of the waiting CRIU in the shim's namespace.
         waiting_pid: i32,
-        /// CRIU also takes shared memory.
-        shared: bool,
         /// Sends orders to the waiting CRIU.
         order: Order,
     },
     /// Windows are mapped in the stubs, at their final addresses. The function returns whether it has mapped one.
     InStubs(Box<dyn Fn(&Region) -> bool + Send + Sync>),
-    /// No windows: all pages go to the stores.
-    Refused {
-        /// Large mappings are filled from the stores after the start.
-        lazy: bool,
-    },
 }
 
 /// Destination of one transfer, with all that has been created for it. Clones share their state.
@@ -73,23 +66,17 @@ pub(super) struct Made {
 ///
 /// # Errors
 /// The folder, its initial images or the link cannot be created.
-pub fn make_stores(dir: &Path) -> Result<PathBuf> {
+pub fn make_stores(dir: &Path) -> Result<()> {
     let stores = dir.join(STORE_DIR);
     std::fs::create_dir(&stores).with_context(|| format!("cannot create {}", stores.display()))?;
     parent::begin(&stores)?;
-    symlink(STORE_DIR, dir.join(PARENT_LINK)).context("cannot link the stores")?;
-    Ok(stores)
+    symlink(STORE_DIR, dir.join(PARENT_LINK)).context("cannot link the stores")
 }
 
 impl PageTarget {
     /// Creates the destination for the image folder `dir`, which [`make_stores`] has prepared.
     pub fn new(dir: &Path, windows: Windows) -> Self {
         Self { dir: dir.join(STORE_DIR), windows: Arc::new(windows), made: Arc::default() }
-    }
-
-    /// Large mappings are filled after the start.
-    pub(super) fn is_lazy(&self) -> bool {
-        matches!(*self.windows, Windows::Refused { lazy: true })
     }
 
     /// The restore can do without some pages, which a post-copy delivers.
@@ -116,12 +103,12 @@ impl PageTarget {
             made.stores += 1;
             made.stores
         };
-        let path = parent::add(&self.dir, owner, number, parent::Contents::Store).map_err(io::Error::other)?;
+        let path = parent::add(&self.dir, owner, number).map_err(io::Error::other)?;
         OpenOptions::new().read(true).write(true).open(path)
     }
 
     fn make_segment(&self, segment: &Segment) -> io::Result<File> {
-        if let Windows::Made { waiting_pid, shared: true, order } = &*self.windows {
+        if let Windows::Made { waiting_pid, order } = &*self.windows {
             let Segment { inode, sealing, .. } = *segment;
             let made = Self::ask(order, MemoryOrder::Shared { inode, sealing, name: segment.name.clone() })?;
             let descriptor = made.map_err(|why| io::Error::other(format!("CRIU does not take shared memory: {why}")))?;
@@ -140,12 +127,12 @@ impl Place for PageTarget {
         let (start, length_bytes, no_reserve) = (window.range.start, window.range.bytes(), window.no_reserve);
         let region = Region { pid, start, length_bytes, no_reserve, copy_only: false };
         let (waiting_pid, order) = match &*self.windows {
-            Windows::Made { waiting_pid, order, .. } => (waiting_pid, order),
+            Windows::Made { waiting_pid, order } => (waiting_pid, order),
             Windows::InStubs(map) if map(&region) => {
                 self.made().regions.push(region);
                 return Ok(Some(Room { pid, address: start }));
             }
-            Windows::InStubs(_) | Windows::Refused { .. } => return Ok(None),
+            Windows::InStubs(_) => return Ok(None),
         };
         match Self::ask(order, MemoryOrder::Window { pid, start, length_bytes, no_reserve })? {
             Ok(address) => {

@@ -84,8 +84,6 @@ fn complete_images(dir: &Path, arrived: &[Arrived], page_target: &PageTarget, tr
         if is_post_copy && let Err(page) = lazy::check_deferred(&mut memory.map, &memory.mm) {
             bail!(MoveError::transient(format!("the mapping at {page:#x} of process {pid} has changed during the move; try again")));
         }
-        let later = if page_target.is_lazy() { lazy::mark(&mut memory.map, &memory.mm, lazy::BIG_PAGES) } else { Vec::new() };
-        tracing::trace!(pid, later = later.iter().map(|run| run.pages).sum::<u64>(), "pages come after the start");
         memory.map.write(&dir.join(Owner::Process(pid).pagemap()))?;
     }
     refer_to_shared(dir, page_target)

@@ -1,11 +1,11 @@
 //! Space in the state folder for the files of a move.
 //!
-//! The folder is on a tmpfs, which on some machines is limited to a tenth of the RAM. With an unpatched CRIU, all memory of a process
-//! passes through it at the target; without precopy, also at the source.
+//! The folder is on a tmpfs, which on some machines is limited to a tenth of the RAM. Without precopy, all memory of a process
+//! passes through it at both ends.
 
 use std::path::Path;
 
-use mosix_wire::control::MemoryMode;
+use mosix_api::control::MemoryMode;
 use nix::sys::statvfs::statvfs;
 
 /// Images of a small process: about twenty files of at least one page each.
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn only_patched_criu_needs_no_space_for_memory() {
-        assert_eq!([MemoryMode::Patched, MemoryMode::Plain, MemoryMode::Images].map(|mode| of_memory(mode, 5)), [0, 5, 5]);
+    fn only_precopy_needs_no_space_for_memory() {
+        assert_eq!([MemoryMode::Patched, MemoryMode::Images].map(|mode| of_memory(mode, 5)), [0, 5]);
     }
 }

@@ -5,13 +5,13 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use mosix_api::control::{Downtime, Round};
 use mosix_model::Urgency;
 use mosix_pages::postcopy::{self, Advice, Outlook};
 use mosix_pages::precopy::{self, Reason, Step};
 use mosix_pages::source::{Cutoff, Rewrites, RoundFigures};
 use mosix_pages::{Outlet, Source};
 use mosix_wire::blocking::Breaker;
-use mosix_wire::control::{Downtime, Round};
 
 use crate::haste::Haste;
 use crate::members::with_orphans;

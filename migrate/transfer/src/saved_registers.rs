@@ -102,10 +102,11 @@ mod tests {
         let call = std::iter::repeat_with(|| procfs::text(pid, "syscall").unwrap()).find(|call| call.starts_with("0 ")).unwrap();
         let status = procfs::text(pid, "status").unwrap();
         let number = |text: &str| u64::from_str_radix(text.trim_start_matches("0x"), 16).unwrap();
-        let mut position = Position::default();
-        position.stack = number(call.split_whitespace().nth_back(1).unwrap());
-        position.blocked = number(status.lines().find_map(|line| line.strip_prefix("SigBlk:\t")).unwrap());
-        position
+        Position {
+            stack: number(call.split_whitespace().nth_back(1).unwrap()),
+            blocked: number(status.lines().find_map(|line| line.strip_prefix("SigBlk:\t")).unwrap()),
+            ..Position::default()
+        }
     }
 
     #[test]

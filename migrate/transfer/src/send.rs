@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::downtime_limits::DowntimeLimits;
 use crate::members::with_orphans;
 use anyhow::{Context, Result, anyhow, ensure};
+use mosix_api::control::{Downtime, MemoryMode};
 use mosix_attributes::carried::Group;
 use mosix_config::Moving;
 use mosix_criu::images::processes_in;
@@ -26,7 +27,6 @@ use mosix_protocol::peer::Trusted;
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::hold::Hold;
 use mosix_wire::blocking::BlockingStream;
-use mosix_wire::control::{Downtime, MemoryMode};
 
 use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
@@ -115,8 +115,6 @@ pub struct Pages {
     pub(crate) limit_bytes_per_s: Option<u64>,
     /// How memory contents are left out of the images.
     pub(crate) precopy: Precopy,
-    /// Memory mode of the target.
-    pub(crate) takes: MemoryMode,
     pub(crate) haste: Haste,
     pub(crate) limits: DowntimeLimits,
     /// Set if the move may end with a post-copy.
@@ -124,8 +122,8 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// Options for a source that uses `precopy` and a target with the memory mode `takes`.
-    pub fn new(config: &Moving, precopy: Precopy, takes: MemoryMode) -> Self {
+    /// Options for a source that uses `precopy`.
+    pub fn new(config: &Moving, precopy: Precopy) -> Self {
         let rest = Duration::from_millis(config.rest_ms);
         Self {
             goal: Goal { rest, max_rounds: config.rounds, max_factor: config.factor, ..Goal::default() },
@@ -133,7 +131,6 @@ impl Pages {
             share: config.share,
             limit_bytes_per_s: config.limit_mib_per_s.map(|mib| mib << 20),
             precopy,
-            takes,
             haste: Haste::default(),
             limits: DowntimeLimits::default(),
             supplier: None,
@@ -175,15 +172,7 @@ pub(crate) type Link = BufWriter<BlockingStream>;
 ///
 /// # Errors
 /// The process continues here, and the receiver has nothing that it could start. No error occurs after `announce`.
-pub fn send(parcel: Parcel, dumper: &mut dyn Dumper, check: &dyn Check, announce: &mut dyn FnMut(Sent)) -> Result<Option<Source>> {
-    send_with_far(parcel, &Far::default(), dumper, check, announce)
-}
-
-/// As [`send`], for a body that may have far pages.
-///
-/// # Errors
-/// As [`send`].
-pub fn send_with_far(
+pub fn send(
     mut parcel: Parcel,
     far: &Far,
     dumper: &mut dyn Dumper,
@@ -198,12 +187,12 @@ pub fn send_with_far(
     // Early, so that a thread is back in its wait when `Restarts::among` looks.
     prepare_partial_calls(&pids);
     let raised_limits = RaisedLimits::make(&pids, &parcel.attributes)?;
-    let result = send_with(parcel, far, &raised_limits, dumper, check, announce);
+    let result = send_prepared(parcel, far, &raised_limits, dumper, check, announce);
     raised_limits.restore(result.is_err());
     result
 }
 
-fn send_with(
+fn send_prepared(
     parcel: Parcel,
     far: &Far,
     raised_limits: &RaisedLimits,
@@ -220,13 +209,12 @@ fn send_with(
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
-    let source = Source::start_with_far(&with_orphans(pid)?, tracking_options(&pages), far.0.clone())?;
+    let source = Source::start(&with_orphans(pid)?, tracking_options(&pages), far.0.clone())?;
     let mut copying = Copying::new(source, Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?, &pages);
-    let mut record = Downtime { dumped: pages.precopy.memory_mode(), ..Downtime::default() };
+    let mut record = Downtime { dumped: MemoryMode::Patched, ..Downtime::default() };
     copying.precopy(pid, &pages, &breaker, &mut record)?;
     drop(breaker);
-    let kind = copying.source.kinds().get(&pid).copied();
-    let inputs = DumpInputs::make(&dir, &pages.precopy, kind)?;
+    let inputs = DumpInputs::make(&dir, &pages.precopy)?;
     std::thread::scope(|scope| {
         let state = State::Copying(copying);
         let (trusted, live_state) = (Vec::new(), LiveState::default());
@@ -319,20 +307,8 @@ fn dump(
     dumped.map_err(|error| veto.unwrap_or(error))
 }
 
-/// Tracking options. If CRIU cannot leave out shared memory, this stays in the images, and all of it is copied in the blackout.
 fn tracking_options(pages: &Pages) -> Options {
-    let (is_patched, shared) = match pages.precopy {
-        Precopy::Patched { shared, .. } => (true, shared),
-        Precopy::Plain { .. } => (false, false),
-    };
-    Options {
-        track: pages.track,
-        take: Some(follow::take),
-        without_shared: !shared,
-        inherit: is_patched && pages.takes == MemoryMode::Patched,
-        share: pages.share,
-        ..Options::default()
-    }
+    Options { track: pages.track, take: Some(follow::take), inherit: true, share: pages.share, ..Options::default() }
 }
 
 /// Options common to all dumps.

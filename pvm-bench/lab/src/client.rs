@@ -227,7 +227,7 @@ impl Child {
         self.pid
     }
 
-    /// Its pid as the caller sees it; `None` in another node, on kernels before 5.3, or if it ended very soon.
+    /// Its pid as the caller sees it; `None` in another node, or if it ended very soon.
     pub fn pid_outside(&self) -> Option<i32> {
         self.pid_outside
     }

@@ -27,8 +27,7 @@ const MOUNTS: &str = "/mnt";
 /// Directories of each node but the first, with their permissions.
 const OWN: [(&str, u32); 6] =
     [("/tmp", 0o1777), ("/var/tmp", 0o1777), ("/dev/shm", 0o1777), ("/home", 0o755), ("/srv", 0o755), ("/opt", 0o755)];
-/// Where [`Node::install`] mounts programs. Every Debian has this system directory, and nothing in a lab needs its contents. `/run` would not
-/// do: an unpatched CRIU is started with another one.
+/// Where [`Node::install`] mounts programs. Every Debian has this system directory, and nothing in a lab needs its contents.
 const INSTALLED: &str = "/usr/games";
 /// With the value 1, [`crate::Lab::up`] starts a lab with shared directories.
 const SHARED_VARIABLE: &str = "MOSIX_LAB_SHARED";

@@ -75,7 +75,7 @@ impl Plan {
     /// It is no valid scenario, or has values out of bounds.
     pub fn parse(source: &str, text: &str) -> Result<Self> {
         let syntax = |why: String| SimError::Syntax { path: source.to_owned(), why };
-        let mut table: toml::Table = text.parse().map_err(|error| syntax(mosix_wire::format::toml_error(text, &error)))?;
+        let mut table: toml::Table = text.parse().map_err(|error| syntax(mosix_api::format::toml_error(text, &error)))?;
         let variants: Vec<Variant> = take(&mut table, "variants").map_err(&syntax)?;
         let sweeps: Vec<Sweep> = take(&mut table, "sweep").map_err(&syntax)?;
         let variants = if variants.is_empty() { vec![Variant { name: "base".to_owned(), set: toml::Table::new() }] } else { variants };

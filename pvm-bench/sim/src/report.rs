@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use mosix_wire::format::csv_cell;
+use mosix_api::format::csv_cell;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{Plan, PlannedRun};

@@ -11,7 +11,6 @@ use crate::world::World;
 
 /// The end of a run with users.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Shares {
     /// The work per second that each group of jobs gets.
     pub rates: Vec<f64>,

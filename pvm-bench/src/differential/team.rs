@@ -5,8 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use mosix_api::control::Request;
 use mosix_lab::{Child, Exec, Node};
-use mosix_wire::control::Request;
 use nix::sys::signal::Signal;
 
 use super::program::Step;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{DATA_DISK, Exec, Node};
-use mosix_wire::control::{Reply, Request};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 

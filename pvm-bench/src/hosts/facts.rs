@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mosix_wire::control::Status;
+use mosix_api::control::Status;
 
 use super::shell::Shell;
 
@@ -140,7 +140,7 @@ pub(super) fn quoted(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::control::NodeRow;
+    use mosix_api::control::NodeRow;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use mosix_criu::{Criu, DumpRequest, Reply, RestoreOptions, RestoreRequest, Stage};
+use mosix_criu::{Criu, DumpOptions, DumpRequest, Reply, RestoreOptions, RestoreRequest, Stage};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::time::TimeValLike;
@@ -139,7 +139,7 @@ fn dump(args: &CopyEndArgs, socket: &UnixStream) -> Result<ExitCode, String> {
         },
         _ => Reply::Continue,
     };
-    Criu::at(&args.criu).dump(&request, DEADLINE, on_stage).map_err(|error| error.to_string())?;
+    Criu::at(&args.criu).dump(&request, &DumpOptions::default(), DEADLINE, on_stage).map_err(|error| error.to_string())?;
     say(socket, &News::Dumped { frozen_at_ms, cpu_ms: cpu_of_children_ms() })?;
     Ok(ExitCode::SUCCESS)
 }

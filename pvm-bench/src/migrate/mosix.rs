@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{PostCopy, Reply, Request};
 use mosix_lab::{Child, Exec, Lab};
-use mosix_wire::control::{PostCopy, Reply, Request};
 use nix::sys::signal::Signal;
 
 use super::bad;

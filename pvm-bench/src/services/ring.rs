@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use mosix_api::control::{Reply, Request};
 use mosix_lab::{Lab, StopFlag};
-use mosix_wire::control::{Reply, Request};
 
 use super::client::shared_clock_ms;
 use super::{Move, Options, Row, User, bad};

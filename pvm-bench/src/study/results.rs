@@ -119,7 +119,7 @@ pub fn csv(runs: &[Run]) -> String {
             conditions.memory_gib.to_string(),
             conditions.setting.clone(),
         ];
-        text += &cells.map(|cell| mosix_wire::format::csv_cell(&cell)).join(",");
+        text += &cells.map(|cell| mosix_api::format::csv_cell(&cell)).join(",");
         text.push('\n');
     }
     text

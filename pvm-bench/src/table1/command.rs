@@ -163,7 +163,7 @@ fn show(reports: &[Report], json: Option<&Path>) -> anyhow::Result<()> {
     Ok(save_json(&all, json)?)
 }
 
-fn status_table(status: &mosix_wire::control::Status) -> String {
+fn status_table(status: &mosix_api::control::Status) -> String {
     let mut table = comfy_table::Table::new();
     table.load_preset(comfy_table::presets::NOTHING).set_header(["node", "state", "speed", "cpus", "load", "free MiB", "guests", "away"]);
     for node in &status.nodes {

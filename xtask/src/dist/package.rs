@@ -28,7 +28,7 @@ pub(super) const MOSIX: Package = Package {
     name: "mosix",
     sources: "packaging/debian",
     programs: &["usr/lib/mosix/mosixd", "usr/lib/mosix/mosix-shim", "usr/lib/mosix/mosix-agent", "usr/lib/mosix/criu", "usr/bin/mosixctl"],
-    scripts: &["postinst", "prerm", "postrm"],
+    scripts: &["preinst", "postinst", "prerm", "postrm"],
 };
 
 /// The comparison with PVM.

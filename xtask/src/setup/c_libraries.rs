@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use mosix_criu_build::private_apt::{Kind, PrivateApt};
 
-use super::private_apt::{Kind, PrivateApt};
 use super::{State, Step};
 use crate::steplog::StepLog;
 use crate::workspace::{Workspace, find_program};
@@ -73,7 +73,7 @@ impl Step for CLibraries {
 }
 
 fn of_debian(workspace: &Workspace, log: &mut StepLog, scratch: &Path) -> Result<PathBuf> {
-    let apt = PrivateApt::create(workspace, log, Kind::Binary, DEBIAN)?;
+    let apt = PrivateApt::create(&workspace.tools(), log, Kind::Binary, DEBIAN)?;
     log.run(apt.command("apt-get").arg("download").arg(format!("libc6/{DEBIAN}")).current_dir(scratch))?;
     let package = fs::read_dir(scratch)?.next().context("apt-get has downloaded nothing")??.path();
     log.run(workspace.command("dpkg-deb").arg("--extract").arg(package).arg(scratch))?;

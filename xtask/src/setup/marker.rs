@@ -50,7 +50,7 @@ fn fingerprint(workspace: &Workspace, recipes: &str) -> String {
     text += &fs::read_to_string(KERNEL_RELEASE).unwrap_or_default();
     text += &fs::read_to_string(workspace.root().join("rust-toolchain.toml")).unwrap_or_default();
     describe(&mut text, Path::new(PACKAGE_DATABASE));
-    for tool in ["cargo-nextest", "bpf-linker", "criu", "criu-plain", "fsx"] {
+    for tool in ["cargo-nextest", "bpf-linker", "criu", "fsx"] {
         describe(&mut text, &workspace.tools_bin().join(tool));
     }
     describe(&mut text, &super::sysroot::directory(workspace));

@@ -9,14 +9,11 @@ mod bpf_linker;
 mod c_libraries;
 pub(crate) mod cache;
 mod criu;
-mod criu_build;
-mod criu_source;
 mod fsx;
 mod jobs;
 mod marker;
 mod nextest;
 pub(crate) mod packages;
-pub(crate) mod private_apt;
 mod pvm;
 mod rust;
 mod suites;
@@ -33,7 +30,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use crate::steplog::StepLog;
 use crate::workspace::Workspace;
 
-pub(crate) use criu::{PatchedCriu, patched as patched_criu, patched_program};
+pub(crate) use criu::{PatchedCriu, patched as patched_criu};
 pub(crate) use zdtm::folder as zdtm_folder;
 
 /// Whether a step's part is there.
@@ -110,15 +107,14 @@ fn steps(scope: Scope) -> Vec<Box<dyn Step>> {
         steps.push(Box::new(pvm::Pvm));
     }
     steps.push(Box::new(rust::RustComponents));
-    let is_for_tests = matches!(scope, Scope::Tests | Scope::Everything);
-    if is_for_tests {
+    if matches!(scope, Scope::Tests | Scope::Everything) {
         steps.push(Box::new(packages::FOR_TESTS));
         steps.push(Box::new(unpacked::SSH));
         steps.push(Box::new(unpacked::SITE));
         steps.push(Box::new(nextest::Nextest));
         steps.push(Box::new(bpf_linker::BpfLinker));
     }
-    steps.push(Box::new(criu::Criu { with_plain: is_for_tests, runs_here: !is_for_package }));
+    steps.push(Box::new(criu::Criu { runs_here: !is_for_package }));
     if scope == Scope::Everything {
         steps.push(Box::new(packages::FOR_CASES));
         steps.push(Box::new(c_libraries::CLibraries));

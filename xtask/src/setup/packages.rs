@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use mosix_criu_build::private_apt;
 
 use super::{State, Step};
 use crate::steplog::{StepLog, output_of};
@@ -199,7 +200,7 @@ fn add_suite(workspace: &Workspace, log: &mut StepLog, suite: &str) -> Result<()
         return Ok(());
     }
     let list = format!("/etc/apt/sources.list.d/{suite}.list");
-    let line = format!("deb {} {suite} main", super::private_apt::mirror(workspace));
+    let line = format!("deb {} {suite} main", private_apt::mirror());
     println!("setup: a part of qemu is from {suite}, so the rest must be: adding {list}");
     log.run(workspace.root_command("sh").args(["-c", r#"echo "$1" >>"$2""#, "sh", &line, &list]))?;
     fetch_lists(workspace, log)

@@ -7,9 +7,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use mosix_criu_build::private_apt::{Kind, PrivateApt};
 
 use super::packages::{self, apt_get};
-use super::private_apt::{Kind, PrivateApt};
 use super::{State, Step};
 use crate::steplog::{StepLog, output_of};
 use crate::workspace::Workspace;
@@ -75,7 +75,7 @@ fn install_from_suite(workspace: &Workspace, log: &mut StepLog) -> Result<()> {
     let dir = workspace.tools().join("download/pvm");
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(&dir).with_context(|| format!("cannot make the folder {}", dir.display()))?;
-    let apt = PrivateApt::create(workspace, log, Kind::Binary, SUITE)?;
+    let apt = PrivateApt::create(&workspace.tools(), log, Kind::Binary, SUITE)?;
     log.run(apt.command("apt-get").arg("download").args(WITH_DEPENDENCIES).current_dir(&dir))?;
     apt.remove()?;
     let files: Vec<PathBuf> = fs::read_dir(&dir)

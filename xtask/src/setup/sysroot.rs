@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use mosix_criu_build::private_apt::{Kind, PrivateApt};
 
-use super::private_apt::{Kind, PrivateApt};
 use super::{State, Step};
 use crate::steplog::{StepLog, output_of};
 use crate::workspace::Workspace;
@@ -78,7 +78,7 @@ impl Step for Sysroot {
         let root = directory(workspace);
         let _ = fs::remove_dir_all(&root);
         fs::create_dir_all(&root).with_context(|| format!("cannot create {}", root.display()))?;
-        let apt = PrivateApt::create(workspace, log, Kind::Binary, SUITE)?;
+        let apt = PrivateApt::create(&workspace.tools(), log, Kind::Binary, SUITE)?;
         log.run(apt.command("apt-get").arg("download").args(PACKAGES.map(|name| format!("{name}/{SUITE}"))).current_dir(&root))?;
         for package in fs::read_dir(&root)?.collect::<Result<Vec<_>, _>>()? {
             log.run(workspace.command("dpkg-deb").arg("--extract").arg(package.path()).arg(&root))?;

@@ -8,9 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use mosix_criu_build::source::{PINNED, TARBALL_VARIABLE};
 use sha2::{Digest, Sha256};
 
-use super::criu_source::{self, Source};
 use super::marker::hex;
 use super::packages;
 use super::{State, Step};
@@ -46,11 +46,11 @@ impl Step for Zdtm {
     }
 
     fn advice(&self) -> String {
-        format!("run as root; if no mirror has the source, get it elsewhere and name it in {}", criu_source::TARBALL_VARIABLE)
+        format!("run as root; if no mirror has the source, get it elsewhere and name it in {TARBALL_VARIABLE}")
     }
 
     fn recipe(&self) -> String {
-        format!("{:?} {:?} {FOLDERS:?} {MAKE_ARGS:?} 2", criu_source::PINNED, packages::FOR_ZDTM.names)
+        format!("{PINNED:?} {:?} {FOLDERS:?} {MAKE_ARGS:?} 2", packages::FOR_ZDTM.names)
     }
 
     fn products(&self) -> Vec<String> {
@@ -67,9 +67,9 @@ impl Step for Zdtm {
     }
 
     fn install(&self, workspace: &Workspace, log: &mut StepLog) -> Result<()> {
-        let source = criu_source::fetch(workspace, log)?;
+        let source = super::criu::fetch_source(workspace, log)?;
         let sources = workspace.tools().join("src-zdtm");
-        let suite = unpack(workspace, log, &source, &sources)?;
+        let suite = source.unpack(&sources, log)?.join("test/zdtm");
         build(workspace, log, &suite)?;
         fs::write(suite.join(COMMANDS_FILE), commands(workspace, &suite)?).context("cannot write the tests' commands")?;
         remove_objects(&suite)?;
@@ -88,14 +88,6 @@ pub(crate) fn folder(workspace: &Workspace) -> PathBuf {
 
 fn hash(text: &str) -> String {
     hex(&Sha256::digest(text.as_bytes()))
-}
-
-/// Unpacks the tests and the headers that they include from elsewhere; returns the suite's folder.
-fn unpack(workspace: &Workspace, log: &mut StepLog, source: &Source, to: &Path) -> Result<PathBuf> {
-    let _ = fs::remove_dir_all(to);
-    fs::create_dir_all(to).with_context(|| format!("cannot make the folder {}", to.display()))?;
-    log.run(workspace.command("tar").arg("--extract").arg("--file").arg(&source.tarball).arg("--directory").arg(to))?;
-    Ok(to.join(format!("criu-{}/test/zdtm", source.version)))
 }
 
 /// Builds what can be built: some tests want libraries or machines that are not there, which is no failure.

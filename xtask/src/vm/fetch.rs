@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use mosix_criu_build::private_apt::{Kind, PrivateApt};
 
 use crate::setup::packages::missing;
-use crate::setup::private_apt::{Kind, PrivateApt};
 use crate::steplog::{StepLog, output_of};
 use crate::workspace::{Workspace, find_program};
 
@@ -21,10 +21,13 @@ pub(super) struct Kernel {
     pub(super) version: &'static str,
     /// Debian's suite that has it.
     suite: &'static str,
+    /// Whether it has the features of Linux 6.8.
+    pub(super) meets_floor: bool,
 }
 
 /// What Debian 12 and 13 run.
-pub(super) const KERNELS: [Kernel; 2] = [Kernel { version: "6.1", suite: "bookworm" }, Kernel { version: "6.12", suite: "trixie" }];
+pub(super) const KERNELS: [Kernel; 2] =
+    [Kernel { version: "6.1", suite: "bookworm", meets_floor: false }, Kernel { version: "6.12", suite: "trixie", meets_floor: true }];
 
 const QEMU: &str = "qemu-system-x86_64";
 const QEMU_PACKAGE: &str = "qemu-system-x86";
@@ -103,7 +106,7 @@ pub(super) fn kernel(workspace: &Workspace, kernel: &Kernel) -> Result<PathBuf> 
     let mut log = StepLog::create(&workspace.setup_log_dir(), &format!("vm-linux-{}", kernel.version))?;
     println!("vm: fetching Debian's kernel {} ...", kernel.version);
     fs::create_dir_all(&dir).with_context(|| format!("cannot make the folder {}", dir.display()))?;
-    let apt = PrivateApt::create(workspace, &mut log, Kind::Binary, kernel.suite)?;
+    let apt = PrivateApt::create(&workspace.tools(), &mut log, Kind::Binary, kernel.suite)?;
     let names = output_of(apt.command("apt-cache").args(["pkgnames", &format!("linux-image-{}.", kernel.version)]))?;
     let package = newest(&names).with_context(|| format!("the mirror's {} has no kernel {}", kernel.suite, kernel.version))?;
     log.run(apt.command("apt-get").args(["download", package]).current_dir(&dir))?;

@@ -6,11 +6,12 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use mosix_criu_build::private_apt;
 
 use super::fetch;
 use super::host::{Host, Provider};
 use crate::dist::{self, Dist};
-use crate::setup::{self, private_apt};
+use crate::setup;
 use crate::workspace::Workspace;
 
 /// What to do with machines.
@@ -106,6 +107,6 @@ fn machines(workspace: &Workspace) -> Result<Command> {
         bail!("the programs could not be built; cargo's messages above say why");
     }
     let mut machines = workspace.command(workspace.target().join("debug/mosix-machines"));
-    machines.arg("--packages").arg(workspace.target().join("dist")).arg("--mirror").arg(private_apt::mirror(workspace));
+    machines.arg("--packages").arg(workspace.target().join("dist")).arg("--mirror").arg(private_apt::mirror());
     Ok(machines)
 }

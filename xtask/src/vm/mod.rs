@@ -1,6 +1,7 @@
 //! `cargo xtask vm`: virtual machines with plain qemu. `cluster`, `ssh` and `box` are those of `vagrant/` ([`machines`]).
 //!
 //! Without one of them: the tests of what depends on the kernel most, the probe and the copying of memory, on Debian's kernels, each in a small virtual machine.
+//! A kernel below the floor must be recognized as such, and the probe must still measure there.
 //!
 //! The kernel comes from Debian's package, qemu from the system or its packages (see [`fetch`]), and the machine is its kernel and
 //! one archive in memory ([`image`]): the test programs, the few programs that they start, and the libraries of all of them. A script in it
@@ -65,13 +66,13 @@ pub(crate) fn run(workspace: &Workspace, arguments: &Vm) -> Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
-    let built = build_tests(workspace, arguments.only.as_deref())?;
     let dir = workspace.target().join("xtask/vm");
     fs::create_dir_all(&dir).with_context(|| format!("cannot make the folder {}", dir.display()))?;
     let initramfs = dir.join("initramfs");
-    image::write(&initramfs, &built)?;
     let mut failed = false;
     for kernel in kernels {
+        let packages = if kernel.meets_floor { PACKAGES } else { PACKAGES_BELOW_FLOOR };
+        image::write(&initramfs, &build_tests(workspace, packages, arguments.only.as_deref())?)?;
         match fetch::kernel(workspace, kernel) {
             Ok(image) => failed |= !run_on(&qemu, &image, &initramfs, &dir.join(format!("{}.log", kernel.version)), kernel)?,
             Err(why) => println!("Linux {}: skipped: its kernel cannot be had: {why:#}", kernel.version),
@@ -80,9 +81,13 @@ pub(crate) fn run(workspace: &Workspace, arguments: &Vm) -> Result<ExitCode> {
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// The packages with these tests, and which of them run if not others are asked for. Of the ways to find changed memory the one by soft-dirty bits is what these kernels
-/// have and the machine on which this is developed has not; all would take an hour.
-const PACKAGES: [(&str, &str); 2] = [("mosix-probe", ""), ("mosix-pages", "soft_dirty")];
+/// A package, its integration test, and what must be in the names of the tests unless others are asked for.
+type Package = (&'static str, &'static str, &'static str);
+
+/// Of the ways to find changed memory the one by soft-dirty bits is what these kernels have and the machine on which this is developed has not;
+/// all would take an hour.
+const PACKAGES: &[Package] = &[("mosix-sys", "sys", "kernel::"), ("mosix-probe", "live", ""), ("mosix-pages", "pages", "soft_dirty")];
+const PACKAGES_BELOW_FLOOR: &[Package] = &[("mosix-sys", "sys", "kernel::"), ("mosix-probe", "live", "counters::")];
 
 /// What cargo has made.
 #[derive(Debug, Default)]
@@ -94,11 +99,11 @@ struct Built {
 }
 
 /// The test program that rebuilds the BPF object has nothing to do with the kernel.
-fn build_tests(workspace: &Workspace, only: Option<&str>) -> Result<Built> {
+fn build_tests(workspace: &Workspace, packages: &[Package], only: Option<&str>) -> Result<Built> {
     let mut built = Built::default();
-    for (package, usual) in PACKAGES {
+    for &(package, target, usual) in packages {
         let mut cargo = workspace.cargo();
-        cargo.args(["test", "--quiet", "--package", package, "--lib", "--test", "live", "--no-run", "--message-format", "json"]);
+        cargo.args(["test", "--quiet", "--package", package, "--lib", "--test", target, "--no-run", "--message-format", "json"]);
         let (tests, helpers) = executables(&output_of(&mut cargo).context("the tests could not be built")?);
         if tests.is_empty() {
             bail!("cargo built no test programs of {package}");

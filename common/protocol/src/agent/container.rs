@@ -10,7 +10,6 @@ const NAME: &str = "container";
 /// What an agent needs to give a guest the surroundings of its container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Container {
     /// The files `setgroups`, `uid_map` and `gid_map` of user_namespaces(7), each with its contents. Empty without a user namespace.
     pub maps: Vec<(String, String)>,

@@ -4,11 +4,10 @@
 //! socket and the agent's ([`Socket::take_messages`]), after all earlier data.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixCredentials};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, recvmsg};
+use rustix::net::RecvFlags;
 use serde::{Deserialize, Serialize};
 
 use super::socket::{Received, again, failed};
@@ -17,8 +16,6 @@ use super::{CHUNK_BYTES, MAX_PACKET_BYTES, Socket, read_with};
 /// The reason in [`Received::Uncarried`] for such a message.
 pub const UNCARRIED: &str = "open files";
 
-/// `SCM_MAX_FD`.
-const MAX_DESCRIPTORS: usize = 253;
 /// Maximum number of bytes that one call takes from a stream one by one.
 const MAX_SINGLE_BYTES: usize = 4 << 10;
 
@@ -124,15 +121,13 @@ fn peek(socket: BorrowedFd<'_>, most: usize) -> nix::Result<(usize, bool)> {
 }
 
 fn take(socket: BorrowedFd<'_>, most: usize) -> io::Result<Message> {
-    let (mut bytes, mut space) = (vec![0; most], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))]);
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let got = recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC)?;
-    if got.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
+    let mut bytes = vec![0; most];
+    let got = mosix_sys::descriptors::receive_message(socket, &mut bytes, RecvFlags::DONTWAIT)?;
+    if got.is_truncated {
         return Err(io::Error::other("the message was truncated"));
     }
     bytes.truncate(got.bytes);
-    let rights = control.drain().filter_map(|message| if let RecvAncillaryMessage::ScmRights(all) = message { Some(all) } else { None });
-    Ok(Message { bytes, descriptors: rights.flatten().collect() })
+    Ok(Message { bytes, descriptors: got.descriptors })
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_cut_message_is_an_error() {
-        let mut bytes = encode(&FromAgent::Failed { why: "x".repeat(100), never_ran: false }).unwrap();
+        let mut bytes = encode(&FromAgent::Failed { error: crate::local::MoveError::failed("x".repeat(100)), never_ran: false }).unwrap();
         bytes.truncate(50);
         assert!(matches!(receive::<FromAgent>(&mut bytes.as_slice()), Err(ProtocolError::Io(_))));
     }

@@ -10,8 +10,8 @@ const MAX_CHARACTERS: usize = 300;
 pub struct Site {
     /// This node is the guest's home.
     pub is_home: bool,
-    /// This node's CRIU can give restored processes a seccomp filter. Otherwise they inherit it from CRIU.
-    pub criu_installs_filter: bool,
+    /// The guest is to get a seccomp filter even if it is at home, and has no network of its own.
+    pub wants_filter: bool,
 }
 
 /// A system call that only the guest's home can run.

@@ -49,6 +49,6 @@ pub enum KillResult {
     Sent,
     /// It has failed with this `errno`.
     Failed(i32),
-    /// Home has not made the call: it is older, or has no running stub of the guest.
+    /// Home has not made the call: it has no running stub of the guest.
     Unserved,
 }

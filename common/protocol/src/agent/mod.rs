@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! shim                            agent
-//!   Setup            ------->       makes the namespaces, shadow parent, pipes, terminal       (or SetupWithTrees)
+//!   Setup            ------->       makes the namespaces, shadow parent, pipes, terminal
 //!                    <-------     Ready               (unless all memory is in the images, CRIU waits; it is the one process in the freezer)
 //!   Memory           ------->       memory in the waiting CRIU
 //!                    <-------     Memory              (mosixd writes the pages there itself)
@@ -13,7 +13,6 @@
 //!                    <-------     Prepared            (restored completely, not one instruction run)
 //!   Commit | Abort   ------->
 //!                    <-------     Running             (or Failed, and the copy is gone)
-//!                    <-------     Filled              (all its memory is in; at once, unless it comes from the store)
 //!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Processes
 //!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Sent
 //!   Dump             ------->       criu dump, frozen         (the next hop)
@@ -28,7 +27,7 @@
 //! nobody reads (see [`Patience`]).
 //!
 //! For a placed job, `Restore` may execute a program instead of running CRIU. After `Empty`, its agent may begin again with the `Setup` of
-//! the next job ([`Extension::KeepsEnvironment`](extension::Extension::KeepsEnvironment)).
+//! the next job ([`ToAgent::KeepsSeat`]).
 //!
 //! An agent with the arguments [`ENVIRONMENT`] and a state directory serves home's directories to other agents instead. It gets [`Trees`], and then
 //! one socket for each of these, which have its other end as their argument `ENVIRONMENT=FD`.
@@ -39,7 +38,6 @@
 
 pub mod container;
 pub mod descriptors;
-pub mod extension;
 mod framing;
 mod held_call;
 pub mod kill;
@@ -54,8 +52,13 @@ mod processes;
 mod room;
 mod setup;
 pub mod socket;
+mod stamp;
+mod usage;
 
+use mosix_model::MigrationId;
 use serde::{Deserialize, Serialize};
+
+use crate::local::MoveError;
 
 pub use framing::{ProtocolError, checked_length, encode, receive, receive_within, send};
 pub use held_call::{HeldCall, Site, Stay};
@@ -66,9 +69,11 @@ pub use patience::Patience;
 pub use processes::{HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
 pub use room::read_with;
 pub use setup::{
-    Carried, ChannelSpec, ClockOffsets, DatagramSpec, Direction, DumpStep, End, ListenerSpec, Loan, MemoryOrder, PartSpec, Placed, Reach,
+    Carried, ChannelSpec, ClockOffsets, DatagramSpec, Direction, DumpStep, End, ListenerSpec, MemoryOrder, PartSpec, Placed, Reach,
     ServedSpec, Setup, SkeletonSpec, Socket, Supply, Tree, Trees, TtySpec, Window,
 };
+pub use stamp::Stamp;
+pub use usage::Usage;
 
 /// See the module.
 pub const ENVIRONMENT: &str = "--environment";
@@ -100,8 +105,14 @@ pub fn message_cost(length: usize) -> usize {
 /// To the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToAgent {
-    /// First message.
-    Setup(Box<Setup>),
+    /// To the agent of a seat in an environment, before the [`Self::Site`] of each job: the move in which home has offered that job.
+    Joins(MigrationId),
+    /// Precedes the set-up, unless the guest is being split off another one.
+    Site(Site),
+    /// The guest, and the directories that it sees of its home.
+    Setup(Box<Setup>, Trees),
+    /// Keep the seat for another job.
+    KeepsSeat,
     /// For the waiting CRIU; answered by [`FromAgent::Memory`].
     Memory(MemoryOrder),
     /// Images are complete.
@@ -113,18 +124,30 @@ pub enum ToAgent {
     Commit,
     /// Destroy the copy.
     Abort,
+    /// The sender of the [`Self::Signal`] that follows.
+    Sender {
+        /// Its PID at home.
+        pid: i32,
+        /// Its real user.
+        uid: u32,
+    },
     /// Deliver a signal to one of the guest's processes.
     Signal {
         /// Its pid.
         pid: i32,
         /// Number.
         signo: i32,
-        /// Its value if it was sent by sigqueue(3). With [`Reach::Group`]: the process group, unless a terminal has sent it; older agents use
-        /// that of `pid`.
+        /// Its value if it was sent by sigqueue(3). With [`Reach::Group`]: the process group, unless a terminal has sent it.
         value: Option<i64>,
         /// Who else is to get it.
         reach: Reach,
     },
+    /// The state of the served files after home has read the [`Self::Data`] of this channel that follows.
+    Stamp(u16, Stamp),
+    /// A position among the signals and the input, for which answers on the file stream wait.
+    Mark(u64),
+    /// Freeze (`true`) or thaw the guest.
+    Freeze(bool),
     /// Input for the guest.
     Data {
         /// Channel.
@@ -204,29 +227,8 @@ pub enum ToAgent {
     Kill,
     /// Home and mosixd are there.
     Beat,
-    /// The shim can read output pipes itself ([`FromAgent::Lends`]).
-    #[deprecated = "the agent reads all outputs itself"]
-    Borrow,
-    /// A lent output belongs to the agent again.
-    #[deprecated = "the agent reads all outputs itself"]
-    Returned {
-        /// Channel.
-        id: u16,
-        /// Change of the output's credit during the loan.
-        credit: i64,
-        /// Output that was read and not sent to home.
-        #[serde(with = "serde_bytes")]
-        bytes: Vec<u8>,
-    },
     /// Processes at home that are no part of the guest.
     Processes(ProcessNews),
-    /// First message in place of [`Self::Setup`] if the guest is to see some of home's folders.
-    SetupWithTrees(Box<Setup>, Trees),
-    /// As [`Self::Borrow`], and the shim can read stream sockets, too.
-    #[deprecated = "the agent reads all outputs itself"]
-    BorrowWithSockets,
-    /// Comes before the set-up, from a shim that can recall guests.
-    Site(Site),
     /// The guest cannot go home: its held calls fail.
     Stays,
     /// If the guest's first process has ended, this orphan takes its place. Only sent to a holder that has asked for a recall or a new root.
@@ -236,9 +238,7 @@ pub enum ToAgent {
         /// Its process group, as far as home knows.
         pgid: i32,
     },
-    /// The shim answers [`FromAgent::Kill`].
-    ServesKill,
-    /// The answer to that.
+    /// The answer to [`FromAgent::Kill`].
     Killed(kill::KillResult),
     /// The answer to [`FromAgent::Echo`].
     Echo(u64),
@@ -276,13 +276,17 @@ pub enum ToAgent {
 impl ToAgent {
     /// Whether this is about a channel's data, of which nothing may be lost. The windows bound what there is of it.
     pub fn is_input(&self) -> bool {
-        matches!(self, Self::Data { id, .. } | Self::EndOfInput { id } | Self::Closed { id } if *id != extension::CHANNEL)
+        matches!(self, Self::Data { .. } | Self::EndOfInput { .. } | Self::Closed { .. })
     }
 
     /// Whether home may order this at any time of a guest's life, without the commit protocol.
     pub fn is_daily(&self) -> bool {
         match self {
-            Self::Signal { .. }
+            Self::Sender { .. }
+            | Self::Signal { .. }
+            | Self::Stamp(..)
+            | Self::Mark(_)
+            | Self::Freeze(_)
             | Self::Data { .. }
             | Self::Connect { .. }
             | Self::Pending
@@ -297,7 +301,7 @@ impl ToAgent {
             | Self::Passed { .. }
             | Self::AwaitExit { .. }
             | Self::Kill => true,
-            Self::Setup(_)
+            Self::Setup(..)
             | Self::Memory(_)
             | Self::Restore { .. }
             | Self::Take { .. }
@@ -308,23 +312,21 @@ impl ToAgent {
             | Self::Thaw
             | Self::Release
             | Self::Beat
-            | Self::SetupWithTrees(..)
+            | Self::Joins(_)
             | Self::Site(_)
             | Self::Stays
             | Self::OverdueRecall(_)
-            | Self::ServesKill
+            | Self::KeepsSeat
             | Self::Echo(_)
             | Self::Seen { .. }
             | Self::ServesDescriptors { .. }
             | Self::Killed(_) => false,
-            #[allow(deprecated)]
-            Self::Borrow | Self::BorrowWithSockets | Self::Returned { .. } => false,
         }
     }
 }
 
 /// From the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromAgent {
     /// Namespaces stand; nothing restored. The CRIU keys of the new pipes, of home's files and of the terminal, for the next hop.
     Ready {
@@ -343,12 +345,10 @@ pub enum FromAgent {
         /// mosixd may write there, too, if it closes its copies before it says that no more comes.
         inputs: Vec<(u16, i32, u64)>,
     },
-    /// All its memory is in. It cannot be dumped before.
-    Filled,
     /// Could not restore, or aborted; nothing is left.
     Failed {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
         /// No instruction of it has run, although it was told to.
         never_ran: bool,
     },
@@ -412,10 +412,17 @@ pub enum FromAgent {
     },
     /// Continued.
     Continued,
+    /// This descendant of the root is stopped.
+    ChildStopped(i32),
+    /// This process, which has come with the root or was reported as stopped, is not stopped. Its stub is if it has left stopped, and then
+    /// forwards no signals.
+    ChildRuns(i32),
     /// The guest started a process.
     Born(Kin),
     /// One of its processes has another process group, session or name.
     Changed(Kin),
+    /// Precedes the [`Self::Exited`] of the root: its usage that home's kernel has not counted. The holder adds that of earlier nodes.
+    Usage(Usage),
     /// The root, or another process that came with it or is [`Born`](Self::Born), ended; all output so far has been sent before. How others than the root ended is known
     /// only to their parents: for them it is `Exited(0)`.
     Exited {
@@ -426,26 +433,24 @@ pub enum FromAgent {
         /// CPU time that it and its waited-for children used since it came here, ms.
         cpu_ms: u64,
     },
+    /// Precedes the [`Self::Empty`] of an agent that keeps its seat. It then ignores all orders up to those for the next job.
+    Idle,
     /// The root has ended, and so have all that descended from it.
     Empty,
     /// CRIU has let go of the frozen guest.
     Dumped,
     /// No dump; the guest runs on.
     DumpFailed {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
     },
-    /// The shim may read this output, until it returns it or the agent recalls it. The answer is [`ToAgent::Returned`].
-    #[deprecated = "the agent reads all outputs itself"]
-    Lends(Loan),
-    /// The agent needs all lent outputs.
-    #[deprecated = "the agent reads all outputs itself"]
-    Recalls,
+    /// Asks home for a [`ToAgent::Connect`] from this service.
+    Lookup(name_services::NameService),
     /// One of its processes has sent a signal to one at home ([`ToAgent::Processes`]).
     Sent(SentSignal),
     /// The guest waits in a call that only its home can run. The answer is a hop, or [`ToAgent::Stays`].
     Held(HeldCall),
-    /// The guest waits in a kill(2) that home must make. Only sent after [`ToAgent::ServesKill`], and one at a time.
+    /// The guest waits in a kill(2) that home must make. One at a time.
     Kill(kill::Kill),
     /// Home returns this number when it has taken all earlier output. Only sent to a home that serves semaphores, or whose file service announces it.
     Echo(u64),

@@ -42,8 +42,6 @@ pub struct ChannelSpec {
     pub key: String,
     /// It is no socket of the guest's, but one at home to which anybody may send by this path, and so may the guest.
     pub place: Option<String>,
-    /// A home of an older version writes it to a file: that must be complete when somebody learns of the end of a process.
-    pub is_file: bool,
 }
 
 /// A description that stays at home and is served (see `mosix_files`).
@@ -55,9 +53,14 @@ pub struct ServedSpec {
     pub key: String,
     /// The end of a pipe.
     pub stream: bool,
-    /// O_RDONLY, O_WRONLY or O_RDWR, with [`CACHED`](mosix_files::protocol::CACHED) if the guest's kernel may cache it, and
-    /// [`WRITE_BEHIND`](mosix_files::protocol::WRITE_BEHIND) if its writes need not wait for home.
+    /// O_RDONLY, O_WRONLY or O_RDWR.
     pub access: i32,
+    /// The guest's kernel may cache its contents.
+    pub cached: bool,
+    /// Writes may be acknowledged before home has done them.
+    pub write_behind: bool,
+    /// Only in offers to home itself: the file is in one of the directories that guests see on every node.
+    pub in_home_tree: bool,
 }
 
 /// Folder trees of home that the guest finds at the same paths. For them the agent's standard output is a socket to home.
@@ -233,15 +236,10 @@ pub struct Setup {
 pub enum Supply {
     /// From the images.
     Images,
-    /// It is written into CRIU, which waits for it from the start. Needs our patches.
+    /// It is written into CRIU, which waits for it from the start.
     Waiting {
         /// CRIU's cache of kernel features.
         kerndat: String,
-    },
-    /// It is in files when the restore begins. Pages that the page maps mark as lazy are copied from there when the guest runs already.
-    Store {
-        /// Their folder: parent images (`mosix_criu::images::parent`).
-        dir: String,
     },
 }
 
@@ -286,23 +284,13 @@ pub enum MemoryOrder {
 
 /// How the guest is to be dumped for its next hop without the contents of its memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SkeletonSpec {
-    /// By a CRIU with our patches.
-    Patched {
-        /// File that will list memory which CRIU need not look at; complete when the step *Before* is answered.
-        trust: String,
-        /// Folder that will hold a copy of the guest's mappings; the same.
-        smaps: String,
-        /// CRIU's cache of kernel features.
-        kerndat: String,
-    },
-    /// By any other.
-    Plain {
-        /// Folder of parent images that claim all memory, relative to that of the images.
-        parent: String,
-        /// Folder of a cache of kernel features for this purpose.
-        kerndat_dir: String,
-    },
+pub struct SkeletonSpec {
+    /// File that will list memory which CRIU need not look at; complete when the step *Before* is answered.
+    pub trust: String,
+    /// Folder that will hold a copy of the guest's mappings; the same.
+    pub smaps: String,
+    /// CRIU's cache of kernel features.
+    pub kerndat: String,
 }
 
 /// Where a dump is.
@@ -364,21 +352,6 @@ pub enum Reach {
     Unseen,
     /// All of its group here, at the same moment.
     Group,
-}
-
-/// An output that the shim may read instead of the agent. Only the deprecated `FromAgent::Lends` uses it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loan {
-    /// Channel.
-    pub id: u16,
-    /// The agent's descriptor of the pipe or stream socket.
-    pub fd: i32,
-    /// Its inode number.
-    pub inode: u64,
-    /// Credit that home has granted for this output.
-    pub credit: i64,
-    /// The guest's processes. Home knows them; if there are others, their output must go through the agent.
-    pub members: Vec<i32>,
 }
 
 /// Which descriptor of which of the guest's processes is which description.

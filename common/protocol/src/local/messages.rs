@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::named_file::NamedFile;
+use mosix_api::checkpoint::Checkpoint;
+use mosix_api::control::{Check, Downtime, MemoryMode, Moved};
+use mosix_api::events::Event;
 use mosix_model::{NodeId, Record, Request, Urgency};
-use mosix_wire::checkpoint::Checkpoint;
-use mosix_wire::control::{Check, Downtime, MemoryMode, Moved};
-use mosix_wire::events::Event;
 use serde::{Deserialize, Serialize};
 
 use super::{Guest, MoveError, Process};
-use crate::peer::Opening;
 
 /// From `mosixd` to a shim.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,9 +21,6 @@ pub enum ToShim {
     Hello {
         /// Socket for connections of other nodes, see [`Introduction`].
         socket: PathBuf,
-        /// It connects to shims that are started for guests, see [`FromShim::Started`]. Otherwise guests stay in the node's shim.
-        #[serde(default)]
-        meets_others: bool,
     },
     /// Move a process of this home. [`FromShim::Moved`] or [`FromShim::Stayed`] with the same `id` is the answer.
     Migrate {
@@ -101,8 +97,8 @@ pub enum ToShim {
     Refused {
         /// Of the question.
         id: u64,
-        /// An [encoded](MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
         /// This node's fresh record.
         record: Record,
     },
@@ -198,8 +194,8 @@ pub enum FromShim {
     Saved {
         /// Of the request.
         id: u64,
-        /// What was saved, or an [encoded](MoveError::encode) error.
-        result: Result<Checkpoint, String>,
+        /// What was saved, or why not.
+        result: Result<Checkpoint, MoveError>,
     },
     /// May a guest come?
     Admit {
@@ -423,15 +419,15 @@ pub struct Hello {
     /// It takes new processes of this login session only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<i32>,
-    /// It understands [`ToShim::StartSession`].
-    #[serde(default)]
-    pub starts_sessions: bool,
     /// It steers the packets of processes that are away.
     #[serde(default)]
     pub is_for_network: bool,
-    /// It removes a stub's `/proc` overlay before CRIU reads the stub.
+    /// Its protocol number.
     #[serde(default)]
-    pub removes_overlays: bool,
+    pub protocol: u16,
+    /// Why it can move no process: what the kernel or CRIU lacks.
+    #[serde(default)]
+    pub below_floor: Option<String>,
 }
 
 impl Hello {
@@ -444,9 +440,9 @@ impl Hello {
             is_retired: true,
             is_for_guest: false,
             session: None,
-            starts_sessions: false,
             is_for_network: false,
-            removes_overlays: true,
+            protocol: mosix_wire::frame::PROTOCOL_VERSION,
+            below_floor: None,
         }
     }
 }
@@ -456,29 +452,32 @@ impl Hello {
 pub struct Edition {
     /// Device, inode and time of change of the program file.
     pub program: (u64, u64, i64),
+    /// The same for the agent and CRIU.
+    #[serde(default)]
+    pub helpers: [(u64, u64, i64); 2],
     /// The configuration file's text.
     pub config: String,
 }
 
 impl Edition {
-    /// Of a program file; `/proc/self/exe` is that of the caller.
+    /// Of a shim with these files of the agent and of CRIU.
     ///
     /// # Errors
     /// One of the files cannot be read.
-    pub fn of(program: &Path, config: &Path) -> io::Result<Self> {
+    pub fn of(program: &Path, [agent, criu]: [PathBuf; 2], config: &Path) -> io::Result<Self> {
         use std::os::unix::fs::MetadataExt;
-        let file = std::fs::metadata(program)?;
-        Ok(Self { program: (file.dev(), file.ino(), file.mtime()), config: std::fs::read_to_string(config)? })
+        let identify = |path: &Path| std::fs::metadata(path).map(|file| (file.dev(), file.ino(), file.mtime()));
+        Ok(Self { program: identify(program)?, helpers: [identify(&agent)?, identify(&criu)?], config: std::fs::read_to_string(config)? })
     }
 }
 
-/// Precedes a connection of another node that a shim passes on: one frame of `mosix_wire::frame`.
+/// Precedes a connection of another node that a shim passes on to `mosixd`, as a frame of JSON. The connection's first message follows.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Introduction {
     /// Name of the member that connected.
     pub name: String,
     /// Its number.
     pub id: u32,
-    /// Its first message.
-    pub opening: Opening,
+    /// The protocol number of the connection.
+    pub protocol: u16,
 }

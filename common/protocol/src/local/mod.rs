@@ -13,10 +13,10 @@
 //!  | -- Admitted or Refused ----------------> |
 //! ```
 //!
-//! Each line is one JSON message. Unknown fields are ignored and unknown messages skipped, so the two programs may have different versions.
+//! Each line is one JSON message. Unknown fields are ignored and unknown messages skipped, so the two programs may be of different releases.
+//! These messages are outside the protocol number, and only grow.
 //!
-//! Each guest of another home has a shim of its own, and so have the processes of each login session of this home. The node's shim starts them; `mosixd` talks to
-//! all alike.
+//! The node's shim starts further ones for guests and for the login sessions of this home. `mosixd` talks to all alike.
 //!
 //! Connections of other nodes for `mosixd` arrive at the shim, which passes each on over a connection of its own, after an [`Introduction`].
 
@@ -28,7 +28,7 @@ mod places;
 mod state;
 
 pub use crate::agent::Stay;
-pub use error::{Cause, MoveError, is_passing};
+pub use error::{Cause, MoveError};
 pub use libraries::is_library;
 pub use lines::{MAX_LINE_BYTES, Receiver, parse, send};
 pub use messages::{Edition, FromShim, Hello, Introduction, ToShim, Took};
@@ -40,7 +40,7 @@ mod tests {
     use std::io;
     use std::time::Duration;
 
-    use mosix_wire::control::{Downtime, Round};
+    use mosix_api::control::{Downtime, Round};
     use proptest::prelude::*;
     use tokio::io::AsyncWriteExt;
 
@@ -64,16 +64,8 @@ mod tests {
 
     #[test]
     fn a_cause_of_a_newer_version_is_a_failure() {
-        let error: MoveError = parse(br#"{"why":"","cause":"phase_of_the_moon"}"#).unwrap();
+        let error: MoveError = parse(br#"{"why":"","cause":"phase_of_the_moon","is_transient":false}"#).unwrap();
         assert_eq!(error.cause, Cause::Failed);
-    }
-
-    #[test]
-    fn only_errors_of_older_shims_are_judged_by_their_words() {
-        let is_transient = |line: &[u8]| parse::<MoveError>(line).unwrap().is_transient;
-        assert!(is_transient(br#"{"why":"busy: try again","cause":"failed"}"#) && !is_transient(br#"{"why":"no","cause":"failed"}"#));
-        assert!(!is_transient(&serde_json::to_vec(&MoveError::failed("cannot open /tmp/try again")).unwrap()));
-        assert!(is_transient(&serde_json::to_vec(&MoveError::transient("busy")).unwrap()));
     }
 
     #[test]

@@ -39,7 +39,6 @@ pub enum ProcessReply {
 
 /// From the holder on a used files stream: the targets of the links in `/proc/PID` of one process.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UsedFiles {
     /// PID at home.
     pub pid: i32,

@@ -1,11 +1,12 @@
 //! Messages on a group stream, between home and the holder of a group.
 
 use crate::agent::{ChannelSpec, DatagramSpec, End, FromAgent, ListenerSpec, Numbers, ServedSpec, ToAgent, TtySpec};
+use crate::local::MoveError;
 use crate::network::IdentitySpec;
 use crate::plan::{ChannelKind, Member};
+use mosix_api::control::{Downtime, MemoryMode, PostCopy};
 use mosix_model::MigrationId;
 use mosix_model::{Features, NodeId, Record, Request};
-use mosix_wire::control::{Downtime, MemoryMode, PostCopy};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -127,12 +128,8 @@ pub enum ToHolder {
         key: Option<u64>,
         /// The wanted target.
         target: u32,
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
-        /// Refused by the target's policy.
-        refused: bool,
-        /// The target's latest known record.
-        record: Option<Record>,
+        /// The reason.
+        error: MoveError,
     },
     /// Another guest reads what this guest writes to its channel `id`: the data is to use a peer channel (`peer_channel.rs` of
     /// `mosix-holder`).
@@ -196,8 +193,8 @@ pub enum FromHolder {
     },
     /// The target does not accept the group at present.
     Refused {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
         /// The target's current record.
         record: Record,
     },
@@ -207,13 +204,13 @@ pub enum FromHolder {
     Done,
     /// The copy could not be made.
     Failed {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
     },
     /// The copy was dropped after the commit, before it ran.
     NeverRan {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
     },
     /// The group is unknown here.
     Unknown,
@@ -236,8 +233,8 @@ pub enum FromHolder {
     Late(ToAgent),
     /// The guest could not be dumped and continues here.
     DumpFailed {
-        /// An [encoded](crate::local::MoveError::encode) error.
-        why: String,
+        /// The reason.
+        error: MoveError,
     },
     /// The guest continues after a cancelled hop.
     Thawed,

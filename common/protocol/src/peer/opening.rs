@@ -6,7 +6,6 @@ use crate::agent::Tree;
 use crate::named_file::NamedFile;
 use mosix_model::MigrationId;
 use mosix_model::{Affinity, NodeId};
-use mosix_wire::cluster::SignedMembers;
 use serde::{Deserialize, Serialize};
 
 use super::{Lease, Offer};
@@ -66,12 +65,8 @@ pub enum Opening {
         /// ID from the offer.
         stamp: MigrationId,
     },
-    /// Question or order about the list of members.
-    Membership(Box<Notice>),
     /// Compatibility check of the two nodes.
     Pair,
-    /// Asks whether these files exist there, too.
-    Sees(Vec<NamedFile>),
     /// A settings stream.
     Settings {
         /// The guest's group.
@@ -84,26 +79,8 @@ pub enum Opening {
         /// ID from the offer.
         stamp: MigrationId,
     },
-    /// A copy of a checkpoint.
-    Checkpoint,
     /// A tree comparison, of these absolute paths. [`AfterTrees`] follow.
     Trees(Vec<String>),
-    /// Asks whether the offered group will find these files.
-    SeesFor {
-        /// ID from the offer.
-        stamp: MigrationId,
-        /// Its files.
-        files: Vec<NamedFile>,
-    },
-    /// From the shim with the port to that of a guest on the same node: a member has opened a stream without a subject.
-    Relayed {
-        /// Its name.
-        name: String,
-        /// Its number.
-        id: u32,
-        /// Its first message.
-        opening: Box<Opening>,
-    },
     /// An open files stream.
     OpenFiles {
         /// The guest's group.
@@ -118,7 +95,7 @@ pub enum Opening {
         /// The call.
         call: crate::agent::HeldCall,
     },
-    /// As [`Self::SeesFor`], and compares the contents of mapped files.
+    /// Asks whether the offered group will find these files, and compares the contents of those that are mapped.
     CompareFiles {
         /// ID from the offer.
         stamp: MigrationId,
@@ -130,7 +107,7 @@ pub enum Opening {
         /// The guest's group.
         group: u64,
     },
-    /// To a holder, which answers `true`: a recall of this guest is overdue for as long as the stream is open. Older nodes close it.
+    /// To a holder, which answers `true`: a recall of this guest is overdue for as long as the stream is open.
     OverdueRecall {
         /// The guest's group.
         group: u64,
@@ -140,8 +117,6 @@ pub enum Opening {
         /// The guest's group and epoch.
         stamp: MigrationId,
     },
-    /// For `mosixd`: a call about jobs, or a handover.
-    Jobs,
     /// A [measurement of the link](crate::bandwidth).
     Bandwidth,
     /// A page stream of a post-copy.
@@ -151,12 +126,7 @@ pub enum Opening {
         /// It is the stream for page faults, and not the one for the rest.
         is_urgent: bool,
     },
-    /// To home, which answers `true` if it can coordinate a post-copy. Older homes close the stream.
-    KnowsPostCopy {
-        /// The guest's group.
-        group: u64,
-    },
-    /// To a guest shim, which answers `true`: the connection then carries the streams of a burst's jobs, by yamux. Older nodes close it.
+    /// To a guest shim, which answers `true`: the connection then carries the streams of a burst's jobs, by yamux.
     Shared,
     /// On such a connection. If the shim takes another job, it answers `true`, and [`Self::Trees`] or [`Self::Offer`] follows.
     SharedOffer {
@@ -183,15 +153,25 @@ pub struct FileVersion {
 pub enum AfterTrees {
     /// Does the target see these files? It answers a `Vec<bool>`.
     Files(Vec<String>),
+    /// Do guests need home's `/usr`? The target answers a `bool`. `None`: home could not compute this digest.
+    Software(Digest, Option<String>),
     /// The stream is from now on the group stream of a group that is to see these folders of its home.
     Offer(Box<Offer>, Vec<Tree>),
+}
+
+/// What a digest of a node's software covers.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum Digest {
+    /// The installed packages.
+    Packages,
+    /// The names in `/usr`.
+    Names,
 }
 
 /// What a node has at the path of a folder tree.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TreeMark {
-    /// No folder that could be replaced by home's: it does not exist. Older nodes also say so of the root directory, and of a
-    /// folder with files of this software.
+    /// No folder that could be replaced by home's: it does not exist.
     Unusable,
     /// A folder.
     Folder {
@@ -204,9 +184,7 @@ pub enum TreeMark {
         /// Other machines may have the same file system.
         is_remote: bool,
     },
-    /// A mount point of the automounter. Only older nodes send this, and it matches no other mark.
-    Automounted,
-    /// The root directory of a node that can give its guests that of their home. Older nodes never ask for it.
+    /// The root directory. The node can give its guests that of their home.
     Root {
         /// The node's mount points: a tree that both nodes have may differ there.
         mounts: Vec<String>,
@@ -249,17 +227,4 @@ pub struct Inlet {
     pub group: u64,
     /// Channel of the reader.
     pub channel: u16,
-}
-
-/// Question or order about the list of members.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Notice {
-    /// A new list. The answer is `true`.
-    News(SignedMembers),
-    /// Asks for a list newer than this version. The answer is that list, or `None`.
-    Since(u64),
-    /// Asks whether this node holds the cluster's authority. The answer is a `bool`.
-    IsAuthority,
-    /// The sender leaves the cluster. The authority answers `true` after it has removed the sender; any other node answers `false`.
-    Leave,
 }

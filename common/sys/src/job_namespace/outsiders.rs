@@ -19,7 +19,6 @@ static NODE_PROC: OnceLock<OwnedFd> = OnceLock::new();
 
 /// A descriptor or a mapping of a process outside the caller's namespace.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct FileUse {
     /// Device and inode number.
     pub file: (u64, u64),

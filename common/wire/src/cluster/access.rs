@@ -83,7 +83,6 @@ impl TryFrom<String> for Ids {
 /// For which users a member is trusted. The default allows everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct Role {
     /// The users whose processes, jobs and orders other nodes accept from it.
     pub sends: Ids,
@@ -98,7 +97,7 @@ struct Weight {
     weight: u16,
 }
 
-/// The table `access` of `members.toml`. A list without it keeps the format and the signature that older releases read.
+/// The table `access` of `members.toml`. A list without it keeps its signature from before that table existed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Access {

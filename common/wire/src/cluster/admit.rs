@@ -39,7 +39,6 @@ pub(crate) struct Welcome {
 
 /// Why a node may not join, in words for the person at that node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Refusal {
     /// No such token, or a wrong secret.
     #[error("the token is unknown to that node. Copy the complete token, or create a new one there: mosixctl cluster token")]

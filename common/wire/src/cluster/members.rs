@@ -216,7 +216,7 @@ pub(super) struct Stored {
 pub(super) fn read(path: &Path) -> Result<Stored, ClusterError> {
     let damaged = |why: String| ClusterError::Damaged { path: path.to_owned(), why };
     let text = String::from_utf8(files::read(path)?).map_err(|_| damaged("the file is not UTF-8 text".to_owned()))?;
-    let file: MembersFile = toml::from_str(&text).map_err(|error| damaged(crate::format::toml_error(&text, &error)))?;
+    let file: MembersFile = toml::from_str(&text).map_err(|error| damaged(mosix_api::format::toml_error(&text, &error)))?;
     let members = Members::checked(file.member, file.access).map_err(damaged)?;
     let signature = HEXLOWER_PERMISSIVE.decode(file.signature.as_bytes()).map_err(|e| damaged(format!("signature: {e}")))?;
     Ok(Stored { version: file.version, signature, members })

@@ -54,7 +54,6 @@ pub const MEMBERS: &str = "members.toml";
 /// What can go wrong with a cluster's folder. None of these leaves a half-made member behind: a call that failed may be
 /// repeated once its cause is gone.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClusterError {
     /// The operating system refused a file operation.
     #[error("cannot {action} {path}")]
@@ -286,7 +285,7 @@ pub fn remove(dir: &Path, name: &str) -> Result<Member, ClusterError> {
     let Some(member) = stored.members.remove(name) else { return Err(not_member(name, path, &stored.members)) };
     let (next_version, access) = (stored.version + 1, stored.members.access_mut());
     access.roles.remove(name);
-    // Otherwise its certificate is valid again if another node gets its name. Older releases cannot read a list with this entry.
+    // Otherwise its certificate is valid again if another node gets its name.
     if !access.is_default() {
         access.serials.insert(name.to_owned(), next_version);
     }

@@ -36,8 +36,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::capabilities::Capabilities;
-
 /// How long a stream waits for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Patience {
@@ -53,7 +51,6 @@ pub struct Transport {
     owner: Arc<Owner>,
     /// The socket that was used last.
     registered: AsyncFd<Arc<TcpStream>>,
-    pub(crate) peer_capabilities: Capabilities,
 }
 
 /// The stream is dropped with this.
@@ -81,11 +78,7 @@ impl Transport {
     pub(crate) fn new(tcp: tokio::net::TcpStream) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
         let socket = Arc::new(tcp.into_std()?);
-        Ok(Self {
-            registered: sys::watch(socket.clone())?,
-            owner: Arc::new(Owner(Shared::new(socket))),
-            peer_capabilities: Capabilities::default(),
-        })
+        Ok(Self { registered: sys::watch(socket.clone())?, owner: Arc::new(Owner(Shared::new(socket))) })
     }
 
     /// From now on the stream outlives its connection. Both ends must do this, with the same secret.

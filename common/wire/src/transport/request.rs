@@ -13,16 +13,13 @@
 //! ID and key of the MAC are exported from the TLS session. The number of the attempt rises, so a recorded request is worthless. The counts have no
 //! MAC: TLS rejects a stream that continues at the wrong byte.
 
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use mosix_sys::descriptors;
 use ring::hmac;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
@@ -156,14 +153,7 @@ pub(super) async fn next(listener: &UnixListener) -> TcpStream {
 /// # Errors
 /// Writing to the socket fails.
 pub async fn pass_descriptor(to: &UnixStream, descriptor: impl AsFd) -> io::Result<()> {
-    let send = || {
-        let (descriptors, mut space) = ([descriptor.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        // Without data there would be no message.
-        Ok(sendmsg(to, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
-    };
-    to.async_io(Interest::WRITABLE, send).await.map(drop)
+    to.async_io(Interest::WRITABLE, || descriptors::send(to.as_fd(), descriptor.as_fd())).await
 }
 
 /// Receives a descriptor of [`pass_descriptor`]; `None`: the peer has closed the socket without one.
@@ -171,14 +161,5 @@ pub async fn pass_descriptor(to: &UnixStream, descriptor: impl AsFd) -> io::Resu
 /// # Errors
 /// Reading from the socket fails.
 pub async fn take_descriptor(from: &UnixStream) -> io::Result<Option<OwnedFd>> {
-    let receive = || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(from, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        Ok(control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-            _ => None,
-        }))
-    };
-    from.async_io(Interest::READABLE, receive).await
+    from.async_io(Interest::READABLE, || descriptors::receive(from.as_fd())).await
 }

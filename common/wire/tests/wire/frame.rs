@@ -54,7 +54,7 @@ proptest! {
             let (mut near, mut far) = duplex(1024);
             far.write_all(&bytes).await.unwrap();
             far.shutdown().await.unwrap();
-            assert!(frame::exchange_hello(&mut near, true).await.is_err());
+            assert!(frame::exchange_hello(&mut near, frame::PROTOCOL_VERSION, true).await.is_err());
         });
     }
 
@@ -98,11 +98,14 @@ fn hellos_are_compared() {
     async fn against(theirs: &[u8]) -> Result<(), FrameError> {
         let (mut near, mut far) = duplex(100);
         far.write_all(theirs).await.unwrap();
-        frame::exchange_hello(&mut near, true).await
+        frame::exchange_hello(&mut near, frame::PROTOCOL_VERSION, true).await
     }
     block_on(async {
         let (mut near, mut far) = duplex(100);
-        let (a, b) = tokio::join!(frame::exchange_hello(&mut near, true), frame::exchange_hello(&mut far, false));
+        let (a, b) = tokio::join!(
+            frame::exchange_hello(&mut near, frame::PROTOCOL_VERSION, true),
+            frame::exchange_hello(&mut far, frame::PROTOCOL_VERSION, false)
+        );
         assert!(matches!(a, Err(FrameError::Refused)));
         assert!(b.is_ok());
         let hello = |version: u16| [&b"\x93MOSIX"[..], &version.to_le_bytes(), &[1]].concat();

@@ -4,7 +4,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
 
 use mosix_wire::blocking::BlockingStream;
-use mosix_wire::capabilities::Capabilities;
 use mosix_wire::cluster;
 use mosix_wire::tls::{Stream, Tls};
 use mosix_wire::transport::{self, Patience};
@@ -200,12 +199,4 @@ async fn a_reset_ends_a_stream_to_a_node_that_does_not_resume() {
     assert_eq!(server.read_u8().await.unwrap(), 7);
     assert!(wire.reset().await);
     assert_eq!(client.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionAborted);
-}
-
-#[tokio::test]
-async fn both_ends_learn_the_capabilities_unless_one_agrees_on_no_protocol() {
-    for (patience, expected) in [(Some(PATIENCE), Capabilities::OWN), (None, Capabilities::default())] {
-        let Some(Pair { client, server, .. }) = pair(patience).await else { return };
-        assert_eq!([&client, &server].map(Capabilities::of), [expected; 2]);
-    }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::events::{Event, Query, What};
-use mosix_wire::words::sentence;
+use mosix_api::control::{Reply, Request};
+use mosix_api::events::{Event, Query, What};
+use mosix_api::words::sentence;
 
 use crate::client::Client;
 use crate::jobs::process::PidOrJob;
@@ -157,7 +157,7 @@ fn follow(client: &Client, mut query: Query, mut events: Vec<Event>, output: Out
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::events::Move;
+    use mosix_api::events::Move;
 
     use super::*;
 

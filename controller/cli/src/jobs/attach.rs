@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use mosix_wire::jobs::{Action, Answer, Bytes, Input, JobRow, JobState, Stream};
+use mosix_api::jobs::{Action, Answer, Bytes, Input, JobRow, JobState, Stream};
 use nix::libc::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use nix::poll::{PollFd, PollFlags, poll};
 use signal_hook::iterator::Signals;

@@ -3,8 +3,8 @@
 //! The command does this, not the daemon, because `node drain --all` sets the same stance and then saves all jobs together.
 
 use anyhow::Result;
-use mosix_wire::format::clean;
-use mosix_wire::jobs::{Call, Goal, JobRow, JobState, Subject};
+use mosix_api::format::clean;
+use mosix_api::jobs::{Call, Goal, JobRow, JobState, Subject};
 
 use super::process::origin;
 use super::remote;
@@ -16,7 +16,6 @@ use crate::output::Output;
 /// A job that it refuses runs on: a third node may lack a directory that the job writes to later.
 pub(crate) fn send_away(client: &Client, node: Option<&str>, output: Output) -> String {
     let mut text = String::new();
-    // An older daemon has no jobs.
     for row in remote::list(client, node).unwrap_or_default().iter().filter(|row| row.state == JobState::Running) {
         let Some(name) = &row.job else { continue };
         let Some(origin) = origin(name).filter(|origin| *origin != row.home) else { continue };

@@ -5,11 +5,11 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use mosix_copy::{Bundle, Conflict, Rule, Tree, User};
+use mosix_api::format::clean;
+use mosix_api::jobs::{Action, Answer, Bytes, JobState, Taken};
 use mosix_keeper::archive::{self, Owner};
+use mosix_keeper::copy::{Bundle, Conflict, Rule, Tree, User};
 use mosix_keeper::taken::{Fetched, ForceRemove};
-use mosix_wire::format::clean;
-use mosix_wire::jobs::{Action, Answer, Bytes, JobState, Taken};
 
 use super::remote::{Remote, misfit};
 
@@ -23,7 +23,7 @@ pub(super) fn fetch(job: &mut Remote, below: Option<&Path>) -> Result<Vec<PathBu
     ensure!(has_ended || below.is_some(), "job {} has not ended: wait for it, or make a copy with --to", job.name);
     let owner = (row.uid, nix::unistd::User::from_uid(row.uid.into())?.map_or(NOGROUP, |user| user.gid.as_raw()));
     let node = job.local_node()?;
-    let mut report = Fetched::new(&job.name, super::attach::token());
+    let mut report = Fetched { job: job.name.clone(), token: super::attach::token(), directories: Vec::new() };
     let places = places(&row.taken, below);
     for (taken, place) in row.taken.iter().zip(&places) {
         if below.is_none() && row.home == node && place.exists() {
@@ -97,7 +97,7 @@ fn unpack(bundle: &Bundle, owner: Owner, job: &str, taken: &Taken, place: &Path,
                 Rule::Add
             }
         };
-        mosix_copy::unpack(bundle, &tree, rule)
+        mosix_keeper::copy::unpack(bundle, &tree, rule)
     });
     let outcome = unpacked.map_err(|error| match error.downcast::<Conflict>() {
         Ok(conflict) => anyhow!("cannot fetch {}: {conflict}: rename the local version, or use `fetch --to`", place.display()),
@@ -120,7 +120,6 @@ fn download(job: &mut Remote, dir: &Path, token: u64) -> Result<File> {
     }
 }
 
-/// The plain call comes first, because older releases know no other.
 pub(super) fn remove(job: &mut Remote, force: bool) -> Result<()> {
     let Err(refusal) = job.act(&Action::Remove) else { return Ok(()) };
     if !force {

@@ -17,11 +17,11 @@ use std::process::{ExitCode, ExitStatus};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueHint};
+use mosix_api::control::{Reply, Request, Status};
+use mosix_api::format::{clean, natural};
+use mosix_api::jobs::{Action, Call, Goal, JobRow, JobState, Subject};
+use mosix_api::users::ListHome;
 use mosix_keeper::scope::Table;
-use mosix_wire::control::{Reply, Request, Status};
-use mosix_wire::format::{clean, natural};
-use mosix_wire::jobs::{Action, Call, Goal, JobRow, JobState, Subject};
-use mosix_wire::users::ListHome;
 use remote::Remote;
 
 use crate::client::Client;

@@ -3,9 +3,9 @@
 use std::str::FromStr;
 
 use anyhow::{Result, bail, ensure};
+use mosix_api::control::{Reply, Request};
+use mosix_api::jobs::JobState;
 use mosix_keeper::queries::AtHome;
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::jobs::JobState;
 
 use super::remote::Remote;
 use crate::client::{Client, MOST_TRIES, PAUSE};

@@ -4,9 +4,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::jobs::{Action, Answer, Call, JobRow, JobState};
-use mosix_wire::procedure::Procedure;
+use mosix_api::control::{Reply, Request};
+use mosix_api::jobs::{Action, Answer, Call, JobRow, JobState};
+use mosix_api::procedure::Procedure;
 
 use crate::client::{Client, Declined};
 use crate::unexpected;

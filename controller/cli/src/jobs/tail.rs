@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use mosix_wire::jobs::Stream;
+use mosix_api::jobs::Stream;
 
 /// Holds no more than the job's log, which `jobs.output_mib` bounds.
 #[derive(Debug)]

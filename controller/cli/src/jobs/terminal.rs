@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::Write;
 
-use mosix_wire::format::clean;
+use mosix_api::format::clean;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use rustix::termios::{
     InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use mosix_api::jobs::{JobRow, JobState, Taken};
 use mosix_keeper::queries::{ListUncollected, Uncollected};
-use mosix_wire::jobs::{JobRow, JobState, Taken};
 
 use super::{attach, remote};
 use crate::client::Client;
@@ -20,7 +20,7 @@ pub(crate) fn find(client: &Client) -> Result<Vec<String>> {
             Err(error) => silence = Some(error),
         }
     }
-    // Only the homes of jobs that may be tied are asked. An older daemon cannot answer.
+    // Only the homes of jobs that may be tied are asked.
     let homes: BTreeSet<&String> =
         rows.iter().filter(|row| here.tie(row, None).is_some()).map(|row| &row.home).chain([&here.node]).collect();
     let uncollected: BTreeMap<_, _> =

@@ -15,9 +15,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use mosix_api::jobs::{Action, JobRow, JobState};
 use mosix_keeper::queries::IsDrained;
 use mosix_sys::procfs::{self, Stat};
-use mosix_wire::jobs::{Action, JobRow, JobState};
 use nix::libc::{SIGABRT, SIGALRM, SIGKILL, SIGPROF, SIGVTALRM, SIGXCPU, SIGXFSZ};
 use nix::poll::{PollFd, PollFlags, poll};
 

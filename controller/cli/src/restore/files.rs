@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use mosix_api::checkpoint::{Checkpoint, CheckpointError, Manifest, SavedFile, written_by_others};
+use mosix_api::words::files;
 use mosix_criu::CriuError;
 use mosix_criu::images::written;
 use mosix_criu::log::{misses_file, names_file};
-use mosix_wire::checkpoint::{Checkpoint, CheckpointError, Manifest, SavedFile, written_by_others};
-use mosix_wire::words::files;
 use nix::unistd::{Uid, setfsuid};
 
 /// Maximum wait for other processes to close an output file.

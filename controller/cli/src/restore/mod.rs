@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueHint};
 use files::Changed;
+use mosix_api::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
 use mosix_attributes::carried::{Group, Restored};
 use mosix_attributes::{Cpus, oom};
 use mosix_criu::images::descriptors_of;
@@ -23,13 +24,11 @@ use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
 use mosix_keeper::images::Images;
 use mosix_keeper::rights::Rights;
 use mosix_sys::job_namespace::CHECKPOINT_MARK;
-use mosix_wire::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
-use serde_json::json;
 use signal_hook::iterator::Signals;
 
 use crate::client::Client;
@@ -99,6 +98,7 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
         changed.expect_nothing_overwritten(dir)?;
     }
     let criu = find_criu(client.socket(), saved)?;
+    criu.check_floor().map_err(anyhow::Error::msg)?;
     oom::unprotect_self().context("cannot reset oom_score_adj")?;
     let mut images = Images::prepare(dir, manifest)?;
     let request = RestoreRequest { images_dir: images.dir.path(), inherit: &[], terminal: None, shell_job: saved.shell_job };
@@ -127,7 +127,8 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     notes.iter().for_each(|note| eprintln!("mosixctl: {note}"));
     if output.is_json() {
         // On one line, for whoever waits for it. The process has outputs of its own.
-        println!("{}", json!({ "pid": saved.pid, "own_pids": is_init, "from": dir.to_string_lossy(), "notes": notes }));
+        let line = mosix_api::output::Restored { pid: saved.pid, own_pids: is_init, from: dir.to_string_lossy().into_owned(), notes };
+        println!("{}", serde_json::to_string(&line)?);
     }
     let passing_on = signals.handle();
     // A process in a session of its own gets no signals from the keys of this terminal.
@@ -153,13 +154,18 @@ fn wait(pid: Pid) -> Result<i32> {
     }
 }
 
-/// This node's CRIU, else the one that the process was saved with, else one on the `PATH`.
+/// This node's CRIU, else the one that the process was saved with, else one on the `PATH`: the first with all patches, if any has them.
 fn find_criu(socket: &Path, saved: &Checkpoint) -> Result<Criu> {
     let link = Some(socket.with_file_name(CRIU_LINK)).filter(|link| link.symlink_metadata().is_ok_and(|link| link.uid() == 0));
     let search = std::env::var_os("PATH").unwrap_or_default();
-    let known = link.and_then(|link| link.canonicalize().ok()).into_iter().chain([saved.criu.clone()]);
-    let found = known.chain(std::env::split_paths(&search).map(|dir| dir.join("criu"))).find(|path| path.is_file());
-    found.map(Criu::at).context("there is no criu on the PATH: start mosixd, which knows its location, or install CRIU")
+    let known = link.and_then(|link| link.canonicalize().ok()).into_iter().chain(mosix_config::private_criu()).chain([saved.criu.clone()]);
+    let all = known.chain(std::env::split_paths(&search).map(|dir| dir.join("criu"))).filter(|path| path.is_file()).map(Criu::at);
+    let all: Vec<Criu> = all.collect();
+    all.iter()
+        .find(|criu| criu.require_patches().is_ok())
+        .or(all.first())
+        .cloned()
+        .context("there is no criu on the PATH: start mosixd, which knows its location, or run `mosixctl build-criu`")
 }
 
 /// Starts this program again as the first process of new namespaces, and ends as it does.

@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use mosix_api::checkpoint::Checkpoint;
+use mosix_api::control::{Reply, Request};
 use mosix_sys::job_namespace::JobNamespace;
 use mosix_sys::procfs::{self, Stat};
-use mosix_wire::checkpoint::Checkpoint;
-use mosix_wire::control::{Reply, Request};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -58,7 +58,7 @@ pub(super) fn expect_gone(client: &Client, saved: &Checkpoint) -> Result<bool> {
     let Some(row) = status.nodes.iter().find(|row| row.name == *home && row.name != status.this_node) else {
         return Ok(*home == status.this_node);
     };
-    if ["up", "closed"].contains(&row.state.as_str()) {
+    if ["up", "closed", "incompatible"].contains(&row.state.as_str()) {
         bail!("{home} is up, where process {pid} may still run, or be known: restore it there, or terminate it and add --force");
     }
     // Those of a lost home run on for so long where they are guests.

@@ -1,7 +1,7 @@
 //! Draws a [`Model`]. Nothing else determines what is on the screen.
 
-use mosix_wire::control::NodeRow;
-use mosix_wire::words::short_sentence;
+use mosix_api::control::NodeRow;
+use mosix_api::words::short_sentence;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Rect};
 use ratatui::style::{Color, Modifier, Style};

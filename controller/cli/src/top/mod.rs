@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use mosix_wire::control::{Reply, Request};
-use mosix_wire::events::{Event as Recorded, Query};
-use mosix_wire::users::ListHomes;
+use mosix_api::control::{Reply, Request};
+use mosix_api::events::{Event as Recorded, Query};
+use mosix_api::users::ListHomes;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{DisableMouseCapture, EnableMouseCapture, Event, KeyEventKind};
@@ -72,7 +72,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     if options.once {
         let snapshot = player
             .map_or_else(|| Ok(look(client, None, &mut details::Tracker::default())?.0), |mut player| anyhow::Ok(player.snapshot()))?;
-        return output.print(&(), || once(snapshot));
+        return Output::print_text(&once(snapshot));
     }
     if !stdout().is_terminal() {
         bail!("`top` needs a terminal: `top --once` prints one frame");
@@ -201,10 +201,8 @@ fn look(client: &Client, last: Option<u64>, tracker: &mut details::Tracker) -> R
             other => bail!("{}", unexpected(&other)),
         }
     }
-    // A daemon of an older release knows only its own processes.
     snapshot.homes = client.invoke(None, &ListHomes::default()).unwrap_or_default();
     tracker.complete(&mut snapshot);
-    // A daemon of an older version has none.
     let answer = events::ask(client, &Query { after: last, limit: FIRST_EVENTS, ..Query::default() }).ok();
     let newest = answer.as_ref().map(|answer| answer.last);
     snapshot.events = answer.map(|answer| answer.events).unwrap_or_default();

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
-use mosix_wire::control::{GuestRow, NodeRow, Paging, ProcessRow, Status};
-use mosix_wire::events::Event;
-use mosix_wire::format::natural;
-use mosix_wire::jobs::JobState;
-use mosix_wire::users::Home;
+use mosix_api::control::{GuestRow, NodeRow, Paging, ProcessRow, Status};
+use mosix_api::events::Event;
+use mosix_api::format::natural;
+use mosix_api::jobs::JobState;
+use mosix_api::users::Home;
 use ratatui::layout::Size;
 
 use super::details::Details;

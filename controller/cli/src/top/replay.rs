@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use mosix_wire::control::Status;
-use mosix_wire::recording::{FOLDER, HEARTBEAT_MS, Recording};
-use mosix_wire::view::View;
+use mosix_api::control::Status;
+use mosix_api::recording::{FOLDER, HEARTBEAT_MS, Recording};
+use mosix_api::view::View;
 
 use super::model::{Control, Playing, Snapshot};
 use crate::events;
@@ -150,9 +150,9 @@ impl Player {
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::events::{Event, What};
-    use mosix_wire::segments::EXTENSION;
-    use mosix_wire::view::Change;
+    use mosix_api::events::{Event, What};
+    use mosix_api::segments::EXTENSION;
+    use mosix_api::view::Change;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 use std::time::Instant;
 
-use mosix_wire::control::{GuestRow, NodeRow, ProcessRow, Status};
-use mosix_wire::events::{Move, What};
+use mosix_api::control::{GuestRow, NodeRow, ProcessRow, Status};
+use mosix_api::events::{Move, What};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers, MouseButton, MouseEvent, MouseEventKind};
 
 use super::layout::Areas;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! home                                      the other node
-//!  | -- Opening::Checkpoint, Header ----------> |  makes room
+//!  | -- Purpose::Checkpoint, Header ----------> |  makes room
 //!  | <-- Answer ------------------------------- |
 //!  | -- all files, one after the other -------> |  writes them to NUMBER.partial
 //!  | <-- Ok, or why not ----------------------- |  has renamed it to NUMBER
@@ -12,10 +12,9 @@
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use mosix_protocol::peer::Opening;
+use mosix_api::checkpoint::{Checkpoint, Manifest, Plan, numbers};
+use mosix_protocol::unnumbered::{self, Purpose};
 use mosix_scheduler::Node;
-use mosix_wire::checkpoint::{Checkpoint, Manifest, Plan, numbers};
-use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File};
@@ -58,9 +57,8 @@ pub(super) async fn forget(node: &Node, to: &str, dir: PathBuf, pid: i32) -> Res
 
 /// Asks whether the other node wants the files; `None`: it needs none.
 async fn offer(node: &Node, to: &str, header: &Header) -> Result<Option<Stream>> {
-    let mut stream = node.tls.connect(to, node.config.connect_timeout()).await?;
+    let mut stream = unnumbered::open(&node.tls, to, node.config.connect_timeout(), &Purpose::Checkpoint).await?;
     let asking = async {
-        frame::write_frame(&mut stream, &Opening::Checkpoint).await?;
         say(&mut stream, header).await?;
         hear::<Answer>(&mut stream).await
     };

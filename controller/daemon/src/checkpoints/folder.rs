@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_wire::checkpoint::{Checkpoint, Plan, numbers};
-use mosix_wire::format::bytes;
+use mosix_api::checkpoint::{Checkpoint, Plan, numbers};
+use mosix_api::format::bytes;
 use nix::sys::statvfs::statvfs;
 
 /// Part of a file system that stays free.

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::Result;
+use mosix_api::checkpoint::{Last, Plan, PlanRow};
 use mosix_scheduler::process::Process;
-use mosix_wire::checkpoint::{Last, Plan, PlanRow};
 use serde::{Deserialize, Serialize};
 
 use crate::state_file;

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::checkpoint::Plan;
 use mosix_scheduler::process::Process;
-use mosix_wire::checkpoint::Plan;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;

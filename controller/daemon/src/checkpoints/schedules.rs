@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::checkpoint::Plan;
 use mosix_scheduler::process::Process;
 use mosix_sys::procfs::innermost_pid;
-use mosix_wire::checkpoint::Plan;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoints, Job, MAX_JOBS, remove_own};

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use anyhow::{Result, bail};
-use mosix_wire::control::{Reply, Request};
+use mosix_api::control::{Reply, Request};
 
 use crate::checkpoints;
 use crate::daemon::Daemon;

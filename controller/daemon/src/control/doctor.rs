@@ -5,13 +5,13 @@
 use std::rc::Rc;
 
 use anyhow::Result;
+use mosix_api::control::{Check, Health};
 use mosix_config::Watch;
 use mosix_pages::TrackKind;
 use mosix_pages::track::{BEST_FIRST, is_supported};
 use mosix_policy::{NodeId, Standing};
 use mosix_probe::{HookState, Lost};
 use mosix_scheduler::explain::unlike_cpus;
-use mosix_wire::control::{Check, Health};
 
 use crate::daemon::Daemon;
 use crate::pairs;
@@ -187,11 +187,7 @@ fn privileges() -> Check {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     match mosix_sys::procfs::hex(&status, "CapEff") {
         Some(mask) if mask >> CAP_SYS_RESOURCE & 1 == 1 => check("privileges", Health::Good, "all required capabilities"),
-        Some(_) => check(
-            "privileges",
-            Health::Missing,
-            "no CAP_SYS_RESOURCE: an unpatched CRIU cannot dump other users' processes, and resource limits cannot be raised",
-        ),
+        Some(_) => check("privileges", Health::Missing, "no CAP_SYS_RESOURCE: resource limits cannot be raised"),
         None => check("privileges", Health::Missing, "cannot read /proc/self/status"),
     }
 }

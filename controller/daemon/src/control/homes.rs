@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use mosix_wire::jobs::{Answer, JobRow};
-use mosix_wire::procedure::Invocation;
-use mosix_wire::users::{Home, ListHome};
+use mosix_api::jobs::{Answer, JobRow};
+use mosix_api::procedure::Invocation;
+use mosix_api::users::{Home, ListHome};
 use nix::unistd::User;
 use tokio::task::{JoinSet, spawn_blocking, spawn_local};
 use tokio::time::timeout;
@@ -68,7 +68,11 @@ pub(crate) async fn all(daemon: &Rc<Daemon>) -> Vec<Home> {
 }
 
 async fn ask_others(daemon: Rc<Daemon>) {
-    let others = daemon.scheduler.members().into_iter().filter(|node| report::is_up(node) && node.name != daemon.node.config.name);
+    let others = daemon
+        .scheduler
+        .members()
+        .into_iter()
+        .filter(|node| (report::is_up(node) || node.state == "incompatible") && node.name != daemon.node.config.name);
     let (names, mut calls): (BTreeSet<String>, _) = (others.map(|node| node.name).collect(), JoinSet::new());
     daemon.homes.answers.borrow_mut().retain(|name, _| names.contains(name));
     for name in names {

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use anyhow::{Result, ensure};
+use mosix_api::control::Reply;
+use mosix_api::jobs::{Answer, Call};
+use mosix_api::procedure::Invocation;
 use mosix_protocol::local::MoveError;
-use mosix_wire::control::Reply;
-use mosix_wire::jobs::{Answer, Call};
-use mosix_wire::procedure::Invocation;
 use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
@@ -25,7 +25,7 @@ fn admit(quota: &Quota) -> Result<SemaphorePermit<'_>> {
 }
 
 pub(super) fn failure(error: anyhow::Error) -> Reply {
-    Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(peers::is_transient(&error)), about_process: None }
+    Reply::Error { message: format!("{error:#}"), refused: false, passing: Some(peers::is_transient(&error)), about_process: Some(false) }
 }
 
 pub(super) async fn answer_client(daemon: &Daemon, client: UCred, quota: &Quota, node: Option<String>, call: Call) -> Reply {
@@ -68,7 +68,7 @@ pub(crate) async fn answer_peer(daemon: &Rc<Daemon>, peer: &str, mut stream: Uni
         }
         Message::Invoke { uid, invocation } => {
             let answering = async {
-                if !mosix_wire::users::PUBLIC.contains(&invocation.procedure.as_str()) {
+                if !mosix_api::users::PUBLIC.contains(&invocation.procedure.as_str()) {
                     daemon.node.identity.members().permit_sender(peer, uid)?;
                     expect_takes_orders(daemon)?;
                 }

@@ -19,16 +19,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 pub(crate) use jobs::answer_peer;
+use mosix_api::control::{MAX_LINE_BYTES, Reply, Request, Stance};
+use mosix_api::events::{Reader, What};
+use mosix_api::procedure::Return;
+use mosix_api::rules::{RuleKind, RuleOrder};
 use mosix_policy::Balancing;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_scheduler::birth::birthplace;
 use mosix_scheduler::{Migrator as _, Recorder as _, capacity, explain, moves, writes};
 use mosix_sys::job_namespace::JobNamespace;
-use mosix_wire::checkpoint::Plan;
-use mosix_wire::control::{MAX_LINE_BYTES, Reply, Request, Stance};
-use mosix_wire::events::{Reader, What};
-use mosix_wire::procedure::Return;
-use mosix_wire::rules::{RuleKind, RuleOrder};
 pub(crate) use report::{stats, view};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::UCred;
@@ -38,7 +37,7 @@ use tokio::sync::mpsc;
 use self::quota::{Quota, Quotas};
 use crate::daemon::Daemon;
 use crate::recorder::Found;
-use crate::{checkpoints, membership, older, renewal, rules};
+use crate::{checkpoints, membership, renewal, rules};
 
 /// A client that says nothing, or does not read.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -144,18 +143,6 @@ async fn write(writer: &mut (impl AsyncWriteExt + Unpin), reply: &impl serde::Se
 
 async fn answer(daemon: &Rc<Daemon>, client: UCred, request: Request, writer: &mut (impl AsyncWriteExt + Unpin)) -> Result<Reply> {
     let uid = client.uid();
-    daemon.older.refresh().await;
-    if let Request::Migrate { pid, .. }
-    | Request::Explain { pid, .. }
-    | Request::Checkpoint { pid, .. }
-    | Request::SetCheckpoints(Plan { pid, .. }) = &request
-        && let Some(control) = daemon.older.in_charge(*pid)
-    {
-        if matches!(request, Request::Migrate { .. } | Request::Explain { .. }) {
-            may_move(daemon, uid, *pid)?;
-        }
-        return older::pass_on(&control, &request, writer).await;
-    }
     match request {
         Request::Status => Ok(Reply::Status(report::status_with_jobs(daemon).await)),
         Request::Ps { all } => Ok(Reply::Ps { processes: report::processes(daemon, all) }),

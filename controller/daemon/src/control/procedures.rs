@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::Stance;
+use mosix_api::drain::Drain;
+use mosix_api::procedure::{CommonFeatures, FreezeGuests, Invocation, OrderedStance, Procedure, Releases, ReplaceKey};
+use mosix_api::users::{ListHome, ListHomes, Usage};
 use mosix_keeper::launch::Start;
 use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
 use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
-use mosix_wire::control::Stance;
-use mosix_wire::drain::Drain;
-use mosix_wire::procedure::{CommonFeatures, FreezeGuests, Invocation, OrderedStance, Ping, Procedure, Releases, ReplaceKey};
-use mosix_wire::users::{ListHome, ListHomes, Usage};
 use serde_json::Value;
 
 use super::homes;
@@ -22,7 +22,6 @@ use crate::jobs::{Caller, directories, overview, start};
 pub(super) async fn dispatch(daemon: &Rc<Daemon>, caller: Caller, invocation: Invocation) -> Result<Value> {
     let Invocation { procedure, arguments, .. } = invocation;
     match procedure.as_str() {
-        Ping::NAME => run(arguments, async |_: Ping| Ok(())).await,
         CommonFeatures::NAME => {
             run(arguments, async |_: CommonFeatures| Ok(baselines::common(&daemon.scheduler).flags().map(str::to_owned).collect())).await
         }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use mosix_api::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
+use mosix_api::format::count;
+use mosix_api::view::View;
 use mosix_policy::{Balancing, Stance};
 use mosix_protocol::local::{Guest, PostCopyEnd, Process};
 use mosix_scheduler::{Migrator as _, measure, process};
-use mosix_wire::control::{GuestRow, NodeRow, ObservedRow, ProcessRow, Stats, Status};
-use mosix_wire::format::count;
-use mosix_wire::view::View;
 
 use super::troubles;
 use crate::daemon::Daemon;
@@ -34,7 +34,10 @@ fn status(daemon: &Daemon) -> Status {
     let up = nodes.iter().filter(|row| is_up(row)).count();
     let silent = troubles::silent(&nodes);
     let silent = (!silent.is_empty()).then(|| format!("no answer from {}", troubles::list(&silent)));
-    let wrong = silent.into_iter().chain(troubles::own(daemon).into_iter().map(|(_, text)| text));
+    let others: Vec<&str> = nodes.iter().filter(|row| row.state == "incompatible").map(|row| row.name.as_str()).collect();
+    let others = (!others.is_empty())
+        .then(|| format!("another protocol on {}: no processes are exchanged until all have the same release", troubles::list(&others)));
+    let wrong = silent.into_iter().chain(others).chain(troubles::own(daemon).into_iter().map(|(_, text)| text));
     let mut health = wrong.fold(String::new(), |all, text| all + &text + "; ");
     health += &format!("{up} of {} nodes up, total load {:.1}", nodes.len(), nodes.iter().fold(0.0, |sum, row| sum + row.load));
     let unknown: Vec<&str> = nodes.iter().filter(|row| row.state == "unknown").map(|row| row.name.as_str()).collect();
@@ -80,7 +83,6 @@ pub(crate) fn processes(daemon: &Daemon, all: bool) -> Vec<ProcessRow> {
     let is_sampled = |pid: i32| sample.processes.iter().any(|process| process.pid as i32 == pid);
     let is_away = |(pid, process): &(&i32, &Process)| process.has_left(daemon.node.id()) || !is_sampled(**pid);
     let mut rows: Vec<ProcessRow> = moved.iter().filter(is_away).map(|(pid, process)| away_row(daemon, *pid, process)).collect();
-    rows.extend(daemon.older.processes());
     let away: BTreeSet<i32> = rows.iter().map(|row| row.pid).collect();
     let natives = sample.processes.iter().filter(|process| !process.nested && !away.contains(&(process.pid as i32)));
     let borrows = |pid: u32| daemon.memory.of_process(pid.cast_signed()).is_some();
@@ -186,6 +188,6 @@ pub(crate) fn stats(daemon: &Daemon) -> Stats {
     }
     let all: Vec<i32> = daemon.shims.pids().into_iter().chain([std::process::id() as i32]).collect();
     stats.daemon_cpu_s = all.iter().filter_map(|pid| process::cpu_s(*pid)).sum();
-    stats.daemon_rss_bytes = all.iter().filter_map(|pid| process::resident_bytes(*pid)).sum();
+    stats.daemon_rss_bytes = all.iter().filter_map(|pid| mosix_sys::procfs::resident_bytes(*pid)).sum();
     stats
 }

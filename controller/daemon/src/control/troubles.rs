@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosix_wire::control::NodeRow;
+use mosix_api::control::NodeRow;
 
 use crate::checkpoints;
 use crate::daemon::Daemon;
@@ -32,6 +32,7 @@ pub(super) fn own(daemon: &Daemon) -> Vec<(&'static str, String)> {
         }
     });
     let all = [
+        ("floor", daemon.scheduler.below_floor().map(|why| format!("this node exchanges no processes: {why}"))),
         ("kernel", daemon.scheduler.kernel_trouble()),
         ("checkpoints", failing),
         ("checkpoints of jobs", ended),

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::format::bytes;
 use mosix_criu::images::credentials::Credentials;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::admitted::Admitted;
-use mosix_wire::format::bytes;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedMutexGuard;

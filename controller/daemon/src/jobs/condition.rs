@@ -1,9 +1,9 @@
 //! Whether a job makes progress, and why not.
 
 use anyhow::Result;
+use mosix_api::jobs::JobState;
 use mosix_keeper::store::output::{Log, delivered};
 use mosix_keeper::store::{Progress, State};
-use mosix_wire::jobs::JobState;
 
 use super::disk::Job;
 

@@ -4,10 +4,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use mosix_api::jobs::{Answer, Goal, JobRow, JobState, Subject, Taken};
 use mosix_keeper::layout::Layout;
 use mosix_keeper::results::Results;
 use mosix_keeper::store::{self, State};
-use mosix_wire::jobs::{Answer, Goal, JobRow, JobState, Subject, Taken};
 
 use super::disk::Job;
 use super::gather::{Anchor, Processes};

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::format::clean;
+use mosix_api::jobs::{Answer, Bytes};
 use mosix_keeper::archive::expect_vacant;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::State;
 use mosix_keeper::taken::{Directory, Fetched, ForceRemove};
-use mosix_wire::format::clean;
-use mosix_wire::jobs::{Answer, Bytes};
 
 use super::disk::{Disk, Job};
 use super::{Caller, Jobs, actions, blocking};
@@ -178,9 +178,6 @@ pub(super) async fn download(jobs: &Jobs, job: Job, path: PathBuf, offset: u64, 
         part.truncate(length);
         if length == 0 {
             fs::remove_file(archive)?;
-            if has_ended(&job) {
-                dir.mark_downloaded(token)?;
-            }
         }
         Ok(Answer::Archive(Bytes(part)))
     })

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use mosix_api::control::NodeRow;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::{Folder, HISTORY, State, Verdict};
-use mosix_wire::control::NodeRow;
 use mosix_wire::tls::Stream;
 use tokio::io::AsyncWriteExt;
 

@@ -1,11 +1,11 @@
 //! Describes jobs.
 
 use anyhow::{Result, ensure};
+use mosix_api::jobs::{Answer, JobRow, JobState};
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::State;
 use mosix_scheduler::Migrator as _;
 use mosix_sys::procfs;
-use mosix_wire::jobs::{Answer, JobRow, JobState};
 
 use super::condition::Condition;
 use super::disk::{Damaged, Job, first_process};
@@ -112,7 +112,7 @@ pub(crate) async fn survey(jobs: &Jobs, caller: Caller, lent_bytes: u64) -> Resu
         ..JobRow::default()
     });
     let lent = (lent_bytes > 0).then(|| JobRow {
-        command: format!("{} of memory", mosix_wire::format::bytes(lent_bytes)),
+        command: format!("{} of memory", mosix_api::format::bytes(lent_bytes)),
         home: "other nodes".into(),
         node: home.clone(),
         note: Some("its borrowers have no other place for it".into()),

@@ -170,7 +170,7 @@ impl Jobs {
 
     /// For the log and `mosixctl events`.
     fn note(&self, job: &Record, what: &str) {
-        let text = format!("job {} {}", job.name, mosix_wire::format::clean(what));
+        let text = format!("job {} {}", job.name, mosix_api::format::clean(what));
         tracing::info!("{text}");
         self.scheduler.remember_for(Some(job.uid), "job", None, text);
     }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::control::GuestRow;
 use mosix_keeper::queries::Uncollected;
 use mosix_keeper::store::State;
 use mosix_keeper::store::output::{Log, delivered};
 use mosix_policy::Stance;
 use mosix_sys::procfs;
-use mosix_wire::control::GuestRow;
 use tokio::sync::Semaphore;
 
 use super::condition::Condition;

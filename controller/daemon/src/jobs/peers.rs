@@ -1,4 +1,4 @@
-//! The stream of `Opening::Jobs`: one [`Message`], then its answer, both JSON. A node that is still working says so, which tells it from a dead one.
+//! The stream of [`Purpose::Jobs`]: one [`Message`], then its answer, both JSON. A node that is still working says so, which tells it from a dead one.
 //!
 //! An [`Offer`] is answered three times: when its files may follow, when the job is restored and held, and, after the commit `true`, when it runs.
 
@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::Call;
+use mosix_api::procedure::Invocation;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::Record;
 use mosix_protocol::local::MoveError;
-use mosix_protocol::peer::Opening;
+use mosix_protocol::unnumbered::{self, Purpose};
 use mosix_scheduler::Node;
-use mosix_wire::jobs::Call;
-use mosix_wire::procedure::Invocation;
 use mosix_wire::tls::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -77,14 +77,13 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
 }
 
 fn silent(to: &str) -> MoveError {
-    MoveError::transient(format!("{to} does not answer, or its mosixd is too old for this command"))
+    MoveError::transient(format!("{to} does not answer"))
 }
 
 pub(crate) async fn open(node: &Node, to: &str, message: &Message) -> Result<Stream> {
     ensure!(node.id_of(to).is_some(), "there is no node {to}: `mosixctl status` lists them");
     let opening = async {
-        let mut stream = node.tls.connect(to, node.config.connect_timeout()).await?;
-        mosix_wire::frame::write_frame(&mut stream, &Opening::Jobs).await?;
+        let mut stream = unnumbered::open(&node.tls, to, node.config.connect_timeout(), &Purpose::Jobs).await?;
         timeout(SILENCE, say(&mut stream, message)).await??;
         anyhow::Ok(stream)
     };

@@ -6,10 +6,10 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::procedure::{Invocation, Procedure};
 use mosix_keeper::scope::Table;
 use mosix_keeper::store::{self, Folder, State};
 use mosix_sys::procfs::innermost_pid;
-use mosix_wire::procedure::{Invocation, Procedure};
 use serde::{Deserialize, Serialize};
 
 use super::disk::Job;

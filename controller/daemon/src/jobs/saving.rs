@@ -74,7 +74,7 @@ impl<'a> Saving<'a> {
         ensure!(
             hold.far_bytes == 0,
             "the job has borrowed {} and could not resume here: save it with `mosixctl checkpoint`, and restore it on a larger node",
-            mosix_wire::format::bytes(hold.far_bytes)
+            mosix_api::format::bytes(hold.far_bytes)
         );
         let examination = examine_running(jobs, caller, &mut processes).await?;
         let attempts = Attempts::default();

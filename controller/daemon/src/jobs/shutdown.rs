@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use mosix_api::jobs::Stream;
 use mosix_keeper::links::Examination;
 use mosix_keeper::results::Results;
 use mosix_keeper::scope::Table;
 use mosix_keeper::store::State;
-use mosix_wire::jobs::Stream;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

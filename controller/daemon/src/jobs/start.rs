@@ -1,12 +1,12 @@
 //! Starts a job under a keeper, for `mosixctl run --detach`, and again after its keeper was lost.
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::{JobRow, Stream};
 use mosix_keeper::Place;
 use mosix_keeper::joint::JointTask;
 use mosix_keeper::launch::{Launch, Start};
 use mosix_keeper::store::{self, Ledger, Record, State};
 use mosix_policy::Stance;
-use mosix_wire::jobs::{JobRow, Stream};
 
 use super::disk::Job;
 use super::tasks::{self, Running};

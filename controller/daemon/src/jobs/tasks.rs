@@ -40,7 +40,7 @@ impl Running {
 
     pub(super) async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
         let line = self.answers.next_line().await?.context("a helper process of mosixd has died: see its log")?;
-        Ok(serde_json::from_str::<Result<T, String>>(&line)?.map_err(|error| MoveError::decode(&error))?)
+        Ok(serde_json::from_str::<Result<T, MoveError>>(&line)??)
     }
 
     /// If the task has died, its next answer says so.

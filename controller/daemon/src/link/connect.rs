@@ -44,7 +44,8 @@ fn marks(config: &Config) -> [PathBuf; 2] {
 /// # Errors
 /// There is none for these, and none can be started.
 pub(crate) async fn find_or_start(config: &Config, known: &[i32]) -> Result<Vec<Connected>> {
-    let wanted = Edition::of(&config.shim()?, &config.file).context("cannot read mosix-shim and the configuration")?;
+    let wanted = Edition::of(&config.shim()?, [config.agent()?, config.criu()?], &config.file)
+        .context("cannot read mosix-shim and the configuration")?;
     let mut found = Vec::new();
     for entry in std::fs::read_dir(shim_dir(&config.state_dir)).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -65,8 +66,10 @@ pub(crate) async fn find_or_start(config: &Config, known: &[i32]) -> Result<Vec<
             Err(_) => drop(std::fs::remove_file(&path)),
         }
     }
-    let is_current = |shim: &Connected| !shim.hello.is_retired && shim.hello.edition == wanted;
-    let is_checked = found.iter().all(|(_, shim)| shim.hello.is_retired || is_current(shim)) || is_able(config).await;
+    let is_current = |shim: &Connected| !shim.hello.is_retired && shim.hello.edition == wanted && shim.hello.below_floor.is_none();
+    // One with another number could exchange no processes with the nodes that this daemon chooses.
+    let must_go = |shim: &Connected| shim.hello.protocol != mosix_wire::frame::PROTOCOL_VERSION;
+    let is_checked = found.iter().all(|(_, shim)| shim.hello.is_retired || is_current(shim) || must_go(shim)) || is_able(config).await;
     let (mut all, mut newest) = (Vec::new(), None);
     for (path, shim) in found {
         if shim.hello.is_retired {
@@ -106,7 +109,7 @@ async fn is_able(config: &Config) -> bool {
 async fn greet(config: &Config, path: &Path) -> Result<Connected> {
     let greeting = async {
         let (reader, mut writer) = UnixStream::connect(path).await?.into_split();
-        send(&mut writer, &ToShim::Hello { socket: socket(config), meets_others: true }).await?;
+        send(&mut writer, &ToShim::Hello { socket: socket(config) }).await?;
         let mut receiver = Receiver::new(reader);
         match receiver.next().await? {
             FromShim::Hello(hello) => Ok(Connected { hello, receiver, writer }),
@@ -216,6 +219,9 @@ async fn meet(link: Rc<Link>, pid: i32) {
 
 fn attach(link: &Rc<Link>, connected: Connected, is_newest: bool) -> Rc<Shim> {
     let Connected { hello, receiver, mut writer } = connected;
+    if is_newest {
+        link.daemon.scheduler.set_below_floor(hello.below_floor.clone());
+    }
     let (orders, mut queue) = mpsc::unbounded_channel::<ToShim>();
     let shim = Rc::new(Shim::new(hello, orders));
     link.daemon.shims.add(shim.clone());

@@ -64,7 +64,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
         FromShim::Stayed { id, error } => shims.answer_migration(id, Err(error)),
         FromShim::Confirmed { id } => shims.answer_confirmation(id),
         FromShim::Examined { id, checks } => shims.answer_examination(id, checks),
-        FromShim::Saved { id, result } => shims.answer_checkpoint(id, result.map_err(|why| MoveError::decode(&why))),
+        FromShim::Saved { id, result } => shims.answer_checkpoint(id, result),
 
         // Of guests that want to come. A repeated request replaces the earlier one, whose guard must be dropped first.
         FromShim::Admit { id, request, what, lease_s } => {
@@ -77,7 +77,7 @@ pub(super) fn take(daemon: &Rc<Daemon>, shim: &Rc<Shim>, message: FromShim) {
                     shim.expected.borrow_mut().insert(key, reservation);
                     ToShim::Admitted { id, record }
                 }
-                Err(refusal) => ToShim::Refused { id, why: MoveError::from(refusal).encode(), record },
+                Err(refusal) => ToShim::Refused { id, error: MoveError::from(refusal), record },
             });
         }
         FromShim::Expected { request, lease_s } => {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use mosix_wire::control::NodeRow;
+use mosix_api::control::NodeRow;
 use serde::Serialize;
 
 /// Between two figures.

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use history::{History, STEP};
-use mosix_wire::events::{Event, Query, Reader, What};
-use mosix_wire::users::Home;
-use mosix_wire::view::View;
-use mosix_wire::words::sentence;
+use mosix_api::events::{Event, Query, Reader, What};
+use mosix_api::users::Home;
+use mosix_api::view::View;
+use mosix_api::words::sentence;
 use serde::Serialize;
 use tokio::task::spawn_local;
 
@@ -89,7 +89,6 @@ impl Page {
             return file(request);
         }
         let after = request.query.strip_prefix("after=").and_then(|number| number.parse().ok());
-        self.daemon.older.refresh().await;
         let found = self.daemon.recorder.find(Query { after, details: true, limit: LOOKED_AT, ..Query::default() }, Reader::Anybody).await;
         let homes = homes::all(&self.daemon).await;
         let history = self.history.borrow();
@@ -114,7 +113,7 @@ fn state(view: View, homes: Vec<Home>, Found { mut events, last, .. }: Found, hi
         events.into_iter().skip(old).map(|event| Told { sentence: sentence(&event), is_detail: event.is_detail(), event }).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let state = State { version: mosix_wire::release!(), time_ms, view, homes, events, last, history };
+    let state = State { version: mosix_api::release!(), time_ms, view, homes, events, last, history };
     match serde_json::to_string(&state) {
         Ok(text) => Response::new("application/json", text),
         Err(error) => Response::refusal("500 Internal Server Error", &error.to_string()),

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Output};
 
-use mosix_wire::control::{GuestRow, NodeRow, ProcessRow};
-use mosix_wire::events::Move;
+use mosix_api::control::{GuestRow, NodeRow, ProcessRow};
+use mosix_api::events::Move;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;

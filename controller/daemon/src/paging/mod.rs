@@ -9,13 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::control::{Check, Health, Paging};
+use mosix_api::format::bytes;
 use mosix_config::{Borrowing, Config};
 use mosix_policy::Stance;
+use mosix_protocol::pace;
 use mosix_protocol::paging::{Answer, Borrower, Order, Report, Role};
-use mosix_scheduler::{Scheduler, pace};
+use mosix_scheduler::Scheduler;
 use mosix_sys::userfaultfd::check_paging;
-use mosix_wire::control::{Check, Health, Paging};
-use mosix_wire::format::bytes;
 use tokio::sync::{Mutex, Notify};
 
 use self::client::Client;

@@ -85,7 +85,7 @@ pub(super) struct Facts {
     pub(super) software: Option<String>,
     /// Digest of the names in its `/usr`, if that is known in time.
     pub(super) software_names: Option<String>,
-    /// Package version of the C library, which older nodes compare. Empty without dpkg.
+    /// Package version of the C library. Empty without dpkg.
     pub(super) libc: String,
     /// The kernel is told the right time, e.g. by NTP.
     pub(super) is_synchronised: bool,
@@ -97,7 +97,7 @@ pub(super) struct Facts {
     pub(super) files: Vec<Option<Version>>,
     /// Mounts where new files of other nodes appear late.
     pub(super) late_mounts: Vec<String>,
-    /// Folders that processes of this home see wherever they run. Older nodes have none.
+    /// Folders that processes of this home see wherever they run.
     pub(super) home_trees: Vec<String>,
 }
 

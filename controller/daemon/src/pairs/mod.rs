@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use compare::{Found, Problem, Reach, Tree, Way};
 use facts::{Facts, Question, wall_ns};
+use mosix_api::control::{Check, Health};
 use mosix_eligibility::facts::Mount;
 use mosix_policy::{NodeId, Standing};
 use mosix_protocol::peer::Opening;
@@ -34,7 +35,6 @@ use mosix_protocol::software::names;
 use mosix_scheduler::birth;
 use mosix_scheduler::datagrams::Hearing;
 use mosix_wire::cluster::Member;
-use mosix_wire::control::{Check, Health};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream, TlsError};
 use rand::Rng;
@@ -143,11 +143,7 @@ async fn links(pairs: &Pairs, names: &std::collections::BTreeSet<String>) -> Opt
         if let Some(bytes_per_s) = mosix_scheduler::bandwidth::measure(&pairs.scheduler, id).await
             && birth::ask(&pairs.scheduler, id).await.is_ok()
         {
-            links.push(format!(
-                "to {name} {} and {:.1} ms",
-                mosix_wire::format::bit_rate(bytes_per_s),
-                pairs.scheduler.trip_s(id) * 1000.0
-            ));
+            links.push(format!("to {name} {} and {:.1} ms", mosix_api::format::bit_rate(bytes_per_s), pairs.scheduler.trip_s(id) * 1000.0));
         }
     }
     (!links.is_empty()).then(|| Check { what: "bandwidth".to_owned(), state: Health::Good, detail: links.join(", ") })

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mosix_wire::control::{Check, Health};
+use mosix_api::control::{Check, Health};
 
 use super::compare::{Problem, Way};
 
@@ -104,7 +104,7 @@ fn row(problem: &Problem, own: &str, nodes: &str) -> Check {
             "release",
             Health::Missing,
             format!(
-                "{nodes}: has {theirs}, unlike {own}. Programs move between them only if both have the current package with its CRIU, and the default files.home_trees"
+                "{nodes}: has {theirs}, unlike {own}. Programs move between them only with the default files.home_trees, and a programs.criu that is not a script"
             ),
         ),
         Problem::Libraries(differ) => (

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use mosix_api::events::{Event, Query, Reader, What};
+use mosix_api::recording;
+use mosix_api::view::View;
 use mosix_config::Config;
-use mosix_wire::events::{Event, Query, Reader, What};
-use mosix_wire::recording;
-use mosix_wire::view::View;
 use replay::Replay;
 use segments::Segments;
 use tokio::task::spawn_blocking;

@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use mosix_wire::events::Event;
-use mosix_wire::recording::HEARTBEAT_MS;
-use mosix_wire::view::{Change, View};
+use mosix_api::events::Event;
+use mosix_api::recording::HEARTBEAT_MS;
+use mosix_api::view::{Change, View};
 
 use super::segments::Segments;
 
@@ -103,8 +103,8 @@ fn tidy(view: &mut View) {
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::control::NodeRow;
-    use mosix_wire::recording::Recording;
+    use mosix_api::control::NodeRow;
+    use mosix_api::recording::Recording;
 
     use super::*;
 

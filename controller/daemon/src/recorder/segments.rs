@@ -1,4 +1,4 @@
-//! A record on the disk, see [`mosix_wire::segments`]. The oldest file goes when it would become too large.
+//! A record on the disk, see [`mosix_api::segments`]. The oldest file goes when it would become too large.
 //!
 //! After a torn line the next one begins after a line feed, and readers skip what is no event.
 
@@ -7,9 +7,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use mosix_api::events::{Event, Query, Reader};
+use mosix_api::segments::{self, EXTENSION, files, is_packed};
 use mosix_sys::modes;
-use mosix_wire::events::{Event, Query, Reader};
-use mosix_wire::segments::{self, EXTENSION, files, is_packed};
 
 /// Into so many files a record is divided at least.
 const LEAST_FILES: u64 = 8;
@@ -178,7 +178,7 @@ pub(super) fn read(dir: &Path, before: u64, count: usize, query: &Query, reader:
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::events::What;
+    use mosix_api::events::What;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mosix_scheduler::pace;
-use mosix_wire::control::NodeRow;
-use mosix_wire::events::What;
-use mosix_wire::view::View;
+use mosix_api::control::NodeRow;
+use mosix_api::events::What;
+use mosix_api::view::View;
+use mosix_protocol::pace;
 
 use super::Recorder;
 

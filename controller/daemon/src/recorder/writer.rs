@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use mosix_wire::events::Event;
+use mosix_api::events::Event;
 
 use super::segments::Segments;
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
+use mosix_api::rules::RuleKind;
 use mosix_policy::{Affinity, NodeId, meeting};
 use mosix_probe::{Comm, ProcessSample};
 use mosix_scheduler::process::Process;
 use mosix_scheduler::process_tree::{Family, Top};
 use mosix_scheduler::{Migrator as _, Node};
 use mosix_sys::procfs::text;
-use mosix_wire::rules::RuleKind;
 use tokio::task::spawn_local;
 
 use super::Rules;

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::Reply;
+use mosix_api::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 use mosix_policy::Hours;
 use mosix_protocol::local::Cause;
 use mosix_scheduler::moves::{self, migrate};
 use mosix_scheduler::process::Process;
 use mosix_scheduler::{Migrator as _, Recorder as _};
-use mosix_wire::control::Reply;
-use mosix_wire::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

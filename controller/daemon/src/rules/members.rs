@@ -133,7 +133,7 @@ fn line<'a>(process: &'a ProcessSample, all: &'a Processes<'a>) -> impl Iterator
 
 #[cfg(test)]
 mod tests {
-    use mosix_wire::rules::RuleKind;
+    use mosix_api::rules::RuleKind;
 
     use super::*;
 

@@ -7,11 +7,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use jiff::Zoned;
+use mosix_api::events::What;
 use mosix_config::Config;
 use mosix_policy::{GuestRoom, Hours, Stance, WeekMinute};
+use mosix_protocol::pace;
 use mosix_scheduler::constraints::foreign;
-use mosix_scheduler::pace;
-use mosix_wire::events::What;
 
 use super::Rules;
 use super::console::Console;

@@ -1,7 +1,6 @@
 //! Tells the nodes that run processes of this home what their users want: a holder balances its guests itself.
 //!
 //! Each message has all of a holder's guests for whom any rule holds, and those that a rule draws there. It is repeated now and then, since the holder's `mosixd` forgets it when it is restarted.
-//! An older one does not understand it, and moves its guests without regard to rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::Result;
+use mosix_api::rules::{GuestTerms, RuleKind};
 use mosix_scheduler::process::Process;
-use mosix_wire::rules::{GuestTerms, RuleKind};
 use serde::{Deserialize, Serialize};
 
 use crate::state_file;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use mosix_api::events::What;
 use mosix_protocol::local::{FromShim, ToShim};
 use mosix_sys::job_namespace::JobNamespace;
-use mosix_wire::events::What;
 
 /// Stands for a process that exited before its other PID was known. The kernel never assigns it.
 const UNKNOWN: i32 = i32::MAX;

@@ -40,11 +40,6 @@ impl Shims {
         }
     }
 
-    /// Whether the shim that carries this process copes with an overlay on its stub.
-    pub(crate) fn allows_overlay(&self, pid: i32) -> bool {
-        self.processes.borrow().shim(&pid).is_some_and(|shim| shim.hello.removes_overlays)
-    }
-
     /// It takes processes that have never moved.
     pub(super) fn takes_new(&self, shim: &Shim) -> bool {
         !shim.hello.is_retired || self.newest().is_some_and(|newest| shim.is_for_session_beside(&newest))
@@ -82,9 +77,7 @@ impl Shims {
         }
         let newest = self.newest()?;
         let namespace = JobNamespace::of(pid);
-        // One of an older version carries all itself.
-        let session = getsid(Some(Pid::from_raw(pid))).ok().filter(|_| newest.hello.starts_sessions);
-        let Some(session) = session.map(Pid::as_raw) else { return Some(newest) };
+        let Ok(session) = getsid(Some(Pid::from_raw(pid))).map(Pid::as_raw) else { return Some(newest) };
         let session = namespace.as_ref().map_or(session, JobNamespace::init);
         // A namespace has only one shim.
         let user = self.owner(pid).filter(|_| namespace.is_none());

@@ -17,7 +17,8 @@ use mosix_config::Config;
 use mosix_probe::Overlays;
 use mosix_probe::overlay::{File, MAX_PROCESSES, Ramp, Template};
 use mosix_protocol::local::Process;
-use mosix_scheduler::{Migrator as _, Scheduler, pace};
+use mosix_protocol::pace;
+use mosix_scheduler::{Migrator as _, Scheduler};
 use nix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
 
@@ -87,13 +88,13 @@ impl Usage {
     }
 }
 
-/// Of the first process of each group that is away, and of its stopped descendants. Older shims do not know that they must remove overlays before a stub is dumped.
+/// Of the first process of each group that is away, and of its stopped descendants.
 fn figures(scheduler: &Scheduler, shims: &Shims) -> BTreeMap<i32, Figures> {
     let of = |pid: i32, process: &Process| {
         let is_stopped_child = process.root != pid;
         let (cpu_s, rss_bytes) = if is_stopped_child { (0.0, 0) } else { (process.work_s / scheduler.speed(), process.rss_bytes) };
         let differs = cpu_s >= MIN_CPU_S || rss_bytes >= MIN_RSS_BYTES || process.stopped;
-        let is_notable = differs && process.since.elapsed() >= MIN_ABSENCE && shims.allows_overlay(pid);
+        let is_notable = differs && process.since.elapsed() >= MIN_ABSENCE;
         Figures { cpu_s, rss_bytes, is_stopped_child, is_notable }
     };
     let processes = shims.processes();

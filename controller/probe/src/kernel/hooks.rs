@@ -3,8 +3,7 @@
 //! Each is tried when the probe is opened: loaded (there the verifier checks every field that it reads), attached and, unless it
 //! stays, detached. One that does not work takes nothing else with it; [`HookState`] says what is missing then.
 //!
-//! Where there are two ways they exclude each other, or messages would count twice ([`try_ipc`]): sockets by their tracepoints, else by the
-//! exits of the protocols' functions; pipes by the exits of their functions, else with all system calls.
+//! Pipes are counted by the exits of their functions, else with all system calls: never both, or messages would count twice ([`try_ipc`]).
 
 use super::sys;
 use crate::ProbeError;
@@ -59,31 +58,9 @@ pub(super) const EXIT: Description = tracepoint(
 pub(super) const EXEC: Description =
     tracepoint("sched_process_exec", "mosix_exec", "starts of programs", "nothing: the jobs of a burst move only after a second or more");
 
-/// The socket hooks of Linux 6.3.
 const SOCKETS: [Description; 2] = [
-    tracepoint("sock_send_length", "mosix_socket_send", "bytes and messages sent through Unix, TCP and UDP sockets", BY_FUNCTIONS),
-    tracepoint("sock_recv_length", "mosix_socket_receive", "bytes and messages received through sockets, and their senders", BY_FUNCTIONS),
-];
-const BY_FUNCTIONS: &str = "return hooks on the protocol functions, where available";
-
-/// What takes their place before.
-const PROTOCOLS: [Description; 10] = [
-    function("fexit/unix_stream_sendmsg", "mosix_unix_stream_send", &["unix_stream_sendmsg"], "data sent on Unix stream sockets", UNKNOWN),
-    function(
-        "fexit/unix_stream_recvmsg",
-        "mosix_unix_stream_receive",
-        &["unix_stream_recvmsg"],
-        "data received on Unix stream sockets",
-        UNKNOWN,
-    ),
-    function("fexit/unix_dgram_sendmsg", "mosix_unix_datagram_send", &["unix_dgram_sendmsg"], "Unix datagrams sent", UNKNOWN),
-    function("fexit/unix_dgram_recvmsg", "mosix_unix_datagram_receive", &["unix_dgram_recvmsg"], "Unix datagrams received", UNKNOWN),
-    function("fexit/tcp_sendmsg", "mosix_tcp_send", &["tcp_sendmsg"], "data sent over TCP, except by sendfile", UNKNOWN),
-    function("fexit/tcp_recvmsg", "mosix_tcp_receive", &["tcp_recvmsg"], "data received over TCP", UNKNOWN),
-    function("fexit/udp_sendmsg", "mosix_udp_send", &["udp_sendmsg"], "data sent over UDP (IPv4)", UNKNOWN),
-    function("fexit/udp_recvmsg", "mosix_udp_receive", &["udp_recvmsg"], "data received over UDP (IPv4)", UNKNOWN),
-    function("fexit/udpv6_sendmsg", "mosix_udp6_send", &["udpv6_sendmsg"], "data sent over UDP (IPv6)", UNKNOWN),
-    function("fexit/udpv6_recvmsg", "mosix_udp6_receive", &["udpv6_recvmsg"], "data received over UDP (IPv6)", UNKNOWN),
+    tracepoint("sock_send_length", "mosix_socket_send", "bytes and messages sent through Unix, TCP and UDP sockets", UNKNOWN),
+    tracepoint("sock_recv_length", "mosix_socket_receive", "bytes and messages received through sockets, and their senders", UNKNOWN),
 ];
 const UNKNOWN: &str = "nothing: this traffic is not measured";
 
@@ -156,7 +133,7 @@ pub(super) fn overlays(why_not: Option<String>) -> HookState {
 
 /// The hooks as they are without BPF.
 pub(crate) fn all_missing(why: &str) -> Vec<HookState> {
-    let nothing = |hook: &Description| HookState { instead: hook.without_bpf(), ..hook.state(Some(why.to_owned())) };
+    let nothing = |hook: &Description| hook.state(Some(why.to_owned()));
     let others = [&EXIT, &EXEC].into_iter().chain(&SOCKETS).chain([&DATAGRAM, &CALLS]).map(nothing);
     [iterator(Some(why.to_owned()))].into_iter().chain(others).chain([overlays(Some(why.to_owned()))]).collect()
 }
@@ -195,9 +172,7 @@ impl Tried {
 /// Tries the hooks for IPC, which are attached in windows.
 pub(super) fn try_ipc(ebpf: &mut Ebpf, btf: &Btf) -> Tried {
     let mut tried = Tried::default();
-    if !tried.try_together(&SOCKETS, ebpf, btf) {
-        tried.try_all(&PROTOCOLS, ebpf, btf);
-    }
+    tried.try_together(&SOCKETS, ebpf, btf);
     tried.try_all(&[DATAGRAM], ebpf, btf);
     let calls = if tried.try_together(&PIPES, ebpf, btf) { CALLS_BUT_PIPES } else { CALLS };
     tried.try_all(&[calls], ebpf, btf);
@@ -207,11 +182,6 @@ pub(super) fn try_ipc(ebpf: &mut Ebpf, btf: &Btf) -> Tried {
 impl Description {
     fn state(&self, why_not: Option<String>) -> HookState {
         HookState { hook: self.hook, measures: self.measures, why_not, instead: self.instead }
-    }
-
-    /// What is there instead if nothing of BPF works.
-    fn without_bpf(&self) -> &'static str {
-        if self.instead == BY_FUNCTIONS { UNKNOWN } else { self.instead }
     }
 
     /// Loads it and attaches it once.

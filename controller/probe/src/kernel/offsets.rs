@@ -23,22 +23,15 @@ pub(super) fn find_offsets() -> Result<Offsets, ProbeError> {
     Ok(Offsets::resolve(|field| find(&btf, field))?)
 }
 
-/// The first of a field's paths that this kernel has.
+/// An optional field that this kernel lacks is [`ABSENT`].
 fn find(btf: &Btf<'_>, field: &Field) -> Result<u32, BtfError> {
-    let mut last = None;
-    for path in field.paths {
-        let found = match field.what {
-            What::Offset => btf.offset(field.structure, path),
-            What::Stride => btf.stride(field.structure, path),
-        };
-        match found {
-            Ok(value) => return Ok(value),
-            Err(error) => last = Some(error),
-        }
-    }
-    match last {
-        Some(error) if field.required || matches!(error, BtfError::Malformed { .. }) => Err(error),
-        _ => Ok(ABSENT),
+    let found = match field.what {
+        What::Offset => btf.offset(field.structure, field.path),
+        What::Stride => btf.stride(field.structure, field.path),
+    };
+    match found {
+        Err(error) if !field.required && !matches!(error, BtfError::Malformed { .. }) => Ok(ABSENT),
+        found => found,
     }
 }
 

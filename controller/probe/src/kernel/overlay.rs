@@ -49,7 +49,7 @@ impl Overlays {
     /// namespaces find it empty.
     ///
     /// # Errors
-    /// From the kernel, which needs to be Linux 6.1 or newer.
+    /// From the kernel.
     pub fn create(&self, pid: u32, file: File, path: &Path) -> io::Result<()> {
         sys::pin(sys::iterate_task(self.programs[file as usize].as_fd(), pid)?.as_fd(), path)
     }

@@ -15,9 +15,6 @@ fn of_two_ways_one_is_used() {
         assert!(!state.measures.is_empty() && !state.instead.is_empty());
     }
     let works = |name: &str| states.iter().any(|state| state.hook == name && state.why_not.is_none());
-    let is_listed = |name: &str| states.iter().any(|state| state.hook == name);
-    let by_tracepoints = works("sock_send_length") && works("sock_recv_length");
-    assert_eq!(is_listed("fexit/tcp_sendmsg"), !by_tracepoints);
     let by_functions = works("fexit/pipe_read") && works("fexit/pipe_write");
     let calls = states.iter().find(|state| state.hook == "sys_exit").unwrap();
     assert_eq!(calls.measures.starts_with("pipes"), !by_functions);

@@ -15,8 +15,7 @@ use std::{
 
 const ALL: Volume = Volume { bytes: COUNT * BYTES, messages: COUNT };
 
-/// A probe that watches all the time; `None` if a hook does not work here, which has been said then. Instead of those of sockets the exits of
-/// the protocols' functions will do, all of them.
+/// A probe that watches all the time; `None` if a hook does not work here, which has been said then.
 pub(crate) fn watching(hooks: &[&str]) -> Option<Box<dyn Probe>> {
     let probe = match mosix_probe::open_bpf(IpcMode::Always) {
         Ok(probe) => probe,
@@ -26,11 +25,7 @@ pub(crate) fn watching(hooks: &[&str]) -> Option<Box<dyn Probe>> {
         }
     };
     let states = probe.hooks();
-    let by_functions = states.iter().any(|state| state.hook == "fexit/tcp_sendmsg");
-    let protocols = states.iter().filter(|state| state.hook.starts_with("fexit/") && state.hook.ends_with("msg")).map(|state| state.hook);
-    let needed = hooks.iter().filter(|name| !by_functions || !SOCKET_HOOKS.contains(name)).copied();
-    let instead: Vec<&str> = if hooks.contains(&SOCKET_HOOKS[0]) { protocols.collect() } else { Vec::new() };
-    for name in needed.chain(instead) {
+    for &name in hooks {
         let state = states.iter().find(|state| state.hook == name).unwrap();
         if let Some(why) = &state.why_not {
             println!("skipped: {name}: {why}");

@@ -17,14 +17,6 @@ fn within_one_percent(told: u64, truth: u64) -> bool {
     told.abs_diff(truth) * 100 <= truth
 }
 
-/// Before Linux 6.2 each thread keeps what its last 64 faults changed for itself, and a fault maps up to 16 pages of a file.
-fn kept_by_threads_bytes(threads: u32) -> u64 {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|word| word.parse::<u32>().unwrap_or(0));
-    let version = (numbers.next().unwrap(), numbers.next().unwrap());
-    if version < (6, 2) { u64::from(threads) * 64 * 16 * 4096 } else { 0 }
-}
-
 #[test]
 fn memory_by_kind_is_what_was_used() {
     let helper = start("memory", &[], "");
@@ -39,9 +31,7 @@ fn memory_by_kind_is_what_was_used() {
         let sample = probe.sample().unwrap();
         let told = find(&sample, helper.pid());
         let name = probe.backend();
-        let lag_bytes = kept_by_threads_bytes(told.threads);
-        let is_right = within_one_percent(told.rss_bytes, rss_bytes()) || told.rss_bytes.abs_diff(rss_bytes()) <= lag_bytes;
-        assert!(is_right, "{name}: {told:?} {}", rss_bytes());
+        assert!(within_one_percent(told.rss_bytes, rss_bytes()), "{name}: {told:?} {}", rss_bytes());
         assert!(within_one_percent(told.rss_shared_bytes, SHARED_BYTES as u64), "{name}: {told:?}");
         // What the program itself has besides is below 2 MiB.
         let anon = told.rss_anon_bytes;

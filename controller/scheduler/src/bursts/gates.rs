@@ -28,8 +28,6 @@ pub(super) const HEARTBEAT: Duration = Duration::from_millis(200);
 const MAX_BURSTS: usize = 8;
 /// Pause before a gate that has failed is started again.
 const RETRY: Duration = Duration::from_secs(5);
-/// Earlier kernels hold a lock during the gate's event, which the gate needs.
-const MIN_KERNEL: (u32, u32) = (6, 8);
 
 /// What the gates of a burst watch.
 pub(super) struct Programs {
@@ -70,8 +68,6 @@ pub(super) struct Gates {
 impl Gates {
     /// `wake` is notified of each held process.
     pub(super) fn new(shim: Option<PathBuf>, wake: Rc<Notify>) -> Self {
-        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        let shim = shim.filter(|_| version(&release) >= Some(MIN_KERNEL));
         Self { shim, bursts: BTreeMap::new(), caught: Rc::default(), wake, beaten: Instant::now() }
     }
 
@@ -175,22 +171,11 @@ fn executed_file(pid: i32) -> Option<PathBuf> {
     executed.and_then(|path| path.canonicalize().ok()).or_else(|| std::fs::read_link(format!("/proc/{pid}/exe")).ok())
 }
 
-fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Read;
 
     use super::*;
-
-    #[test]
-    fn kernel_releases_compare_by_number() {
-        let is_new = |release| version(release) >= Some(MIN_KERNEL);
-        assert_eq!(["6.1.0-28-amd64", "6.8-rc1", "6.12.9+bpo", "7.0.0\n", ""].map(is_new), [false, true, true, true, false]);
-    }
 
     #[test]
     fn a_parent_with_one_child_is_its_driver() {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use mosix_api::events::PLACED;
 use mosix_eligibility::eligible::{AutoRules, ChannelKind, Plan, automatic};
 use mosix_eligibility::facts::{alone, check_size, has_semaphores};
 use mosix_eligibility::hazards::{hazards, is_plain, missing_patch};
@@ -11,7 +12,6 @@ use mosix_eligibility::judging::{JudgeError, judge_process};
 use mosix_policy::{NodeId, Pace, Request};
 use mosix_protocol::local::Cause;
 use mosix_sys::hold::Hold;
-use mosix_wire::events::PLACED;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{spawn_blocking, spawn_local};
 

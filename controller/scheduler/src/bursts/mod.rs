@@ -149,7 +149,10 @@ impl Placer {
     }
 
     fn is_on(&self) -> bool {
-        self.scheduler.balancing() == Balancing::On && self.scheduler.stance() != Stance::Drain && !self.scheduler.migrator.is_stopping()
+        self.scheduler.below_floor.borrow().is_none()
+            && self.scheduler.balancing() == Balancing::On
+            && self.scheduler.stance() != Stance::Drain
+            && !self.scheduler.migrator.is_stopping()
     }
 
     fn note(&self, event: ProgramEvent, now: Instant) {

@@ -106,7 +106,7 @@ impl Channel {
     /// A socket that has been connected to one of the guest's.
     pub(crate) fn connected(id: u16, socket: Socket, ours: OwnedFd) -> Result<Self> {
         socket_pair::bound(&ours, socket)?;
-        let spec = ChannelSpec { id, direction: Direction::Both(socket), key: String::new(), place: None, is_file: false };
+        let spec = ChannelSpec { id, direction: Direction::Both(socket), key: String::new(), place: None };
         Ok(Self::new(spec, ours, None, String::new()))
     }
 
@@ -517,7 +517,7 @@ mod tests {
 
     #[test]
     fn the_contents_of_an_enlarged_pipe_fit_into_the_next_one() {
-        let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
+        let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None };
         let [(mut old, (_, old_end)), (mut new, (_, new_end))] = [spec.clone(), spec].map(|spec| Channel::open(spec).unwrap());
         fcntl_setpipe_size(&old_end, 4 * CHUNK_BYTES).unwrap();
         old.deliver(vec![1; 200_000]);
@@ -528,7 +528,7 @@ mod tests {
     #[test]
     fn what_was_looked_at_can_still_be_read_to_its_end() {
         for (count, length) in [(1, 10), (4, CHUNK_BYTES)] {
-            let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
+            let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None };
             let (mut channel, (_, theirs)) = Channel::open(spec).unwrap();
             let parts: Vec<Vec<u8>> = (0..count).map(|number| vec![number; length]).collect();
             parts.iter().cloned().for_each(|part| channel.deliver(part));

@@ -123,11 +123,6 @@ impl Channels {
         self.all.iter().filter_map(Channel::pause_end).chain(self.exits.due()).min()
     }
 
-    /// Whether output to a regular file is blocked by home.
-    pub(crate) fn file_waits_for_credit(&self) -> bool {
-        self.all.iter().any(|channel| channel.spec.is_file && channel.waits_for_credit())
-    }
-
     fn waits_for_credit(&self) -> bool {
         self.all.iter().any(Channel::waits_for_credit)
     }

@@ -66,7 +66,7 @@ mod tests {
 
     /// The number of reported exits, at once and after the deadline. One process has written `bytes`, and a later one nothing.
     fn reported(bytes: usize, end: End) -> [usize; 2] {
-        let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None, is_file: false };
+        let spec = ChannelSpec { id: 1, direction: Direction::Input, key: String::new(), place: None };
         let (mut channel, (_, reader)) = Channel::open(spec).unwrap();
         [vec![0; bytes], Vec::new()].into_iter().for_each(|data| channel.deliver(data));
         let (mut exits, mut channels, mut sent, start) = (PendingExits::default(), [channel], Vec::new(), Instant::now());

@@ -39,7 +39,7 @@ impl OutputSink for FakeShim {
 /// Runs `test` with one pipe and the guest's end of it. Returns the messages to the shim.
 fn with_pipe(direction: Direction, test: impl FnOnce(&mut Relay<'_, FakeShim>, File)) -> Vec<FromAgent> {
     let (mut datagrams, mut ends) = Datagrams::open(&DatagramSpec::default()).unwrap();
-    let spec = ChannelSpec { id: ID, direction, key: "pipe:[1]".into(), place: None, is_file: false };
+    let spec = ChannelSpec { id: ID, direction, key: "pipe:[1]".into(), place: None };
     let cgroup = tempfile::tempdir().unwrap();
     let mut relay = Relay {
         terminal: &mut TerminalChannel::default(),

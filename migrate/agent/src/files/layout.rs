@@ -128,8 +128,7 @@ mod tests {
 
     #[test]
     fn a_container_gets_nothing_from_the_holder_that_it_lacks_at_home() {
-        let mut container = Container::default();
-        container.prefixes = ["/proc", "/usr", "/dev/null"].map(String::from).into();
+        let container = Container { prefixes: ["/proc", "/usr", "/dev/null"].map(String::from).into(), ..Container::default() };
         let layout = Layout::of_container(&[Tree { path: "/job".into(), is_served: true }], &container, |_| true);
         let paths: Vec<_> = layout.mounts().map(|(path, _)| path.to_str().unwrap()).collect();
         assert_eq!(paths, ["/", "/dev/null", "/job", "/proc", "/run/criu.kdat"]);

@@ -21,6 +21,16 @@ fn mirror() -> PathBuf {
     workshop::path("node")
 }
 
+/// The path by which all processes in init's namespaces execute CRIU.
+pub(crate) fn criu() -> PathBuf {
+    workshop::path("criu")
+}
+
+/// Keeps CRIU reachable by a descriptor of init, which is never closed. An upgrade may have deleted the file, and then it cannot be mounted.
+pub(crate) fn keep_criu(program: fs::File) -> std::io::Result<()> {
+    std::os::unix::fs::symlink(format!("/proc/1/fd/{}", program.into_raw_fd()), criu())
+}
+
 /// Cgroups are usually there, and only a container hides it.
 const SYS: &str = "/sys";
 
@@ -37,7 +47,7 @@ pub(crate) fn keep(setup: &mut Setup) -> Result<()> {
     let cgroups = cgroups.filter(|path| !path.starts_with(SYS)).chain(is_in_container.then_some(Path::new(SYS)));
     let spill = Some(Path::new(SPILL_PARENT)).filter(|dir| dir.is_dir());
     make_mirror().context("cannot create a directory for this node's files")?;
-    for path in spill.into_iter().chain([state_dir, Path::new(&setup.criu), Path::new(Mount::DEVICE)]).chain(cgroups) {
+    for path in spill.into_iter().chain([state_dir, Path::new(Mount::DEVICE)]).chain(cgroups) {
         bind(path).with_context(|| format!("cannot keep {} for the agent", path.display()))?;
     }
     relocate_setup(setup);
@@ -85,20 +95,16 @@ pub(crate) fn relocated(path: &str) -> String {
 pub(crate) fn relocate_setup(setup: &mut Setup) {
     let supply = match &mut setup.supply {
         Supply::Images => None,
-        Supply::Waiting { kerndat: path } | Supply::Store { dir: path } => Some(path),
+        Supply::Waiting { kerndat } => Some(kerndat),
     };
     let cgroups = setup.cgroups.iter_mut().chain(&mut setup.dump_cgroups);
-    for path in [&mut setup.images_dir, &mut setup.criu, &mut setup.freezer].into_iter().chain(supply).chain(cgroups) {
+    for path in [&mut setup.images_dir, &mut setup.freezer].into_iter().chain(supply).chain(cgroups) {
         *path = relocated(path);
     }
 }
 
 /// The same for the paths of a dump.
 pub(crate) fn relocated_skeleton(skeleton: SkeletonSpec) -> SkeletonSpec {
-    match skeleton {
-        SkeletonSpec::Patched { trust, smaps, kerndat } => {
-            SkeletonSpec::Patched { trust: relocated(&trust), smaps: relocated(&smaps), kerndat: relocated(&kerndat) }
-        }
-        SkeletonSpec::Plain { parent, kerndat_dir } => SkeletonSpec::Plain { parent, kerndat_dir: relocated(&kerndat_dir) },
-    }
+    let SkeletonSpec { trust, smaps, kerndat } = skeleton;
+    SkeletonSpec { trust: relocated(&trust), smaps: relocated(&smaps), kerndat: relocated(&kerndat) }
 }

@@ -15,12 +15,10 @@ use anyhow::{Context, Result, bail};
 use mosix_criu::images::{external, renamed, unnamed};
 use mosix_files::environment::Seat;
 use mosix_files::node_cache::Store;
-use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_model::MigrationId;
 use mosix_protocol::agent::container::Container;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Numbers, ServedSpec, Setup, ToAgent, Trees};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -161,8 +159,8 @@ impl Files {
 
     /// Must see the orders that precede the set-up of a further job.
     pub(crate) fn note_job(&mut self, order: &ToAgent) {
-        if let Some(Extension::Joins(id)) = Extension::of(order) {
-            self.job = Some(id);
+        if let ToAgent::Joins(id) = order {
+            self.job = Some(*id);
         }
     }
 
@@ -282,7 +280,7 @@ impl Files {
 
     /// The guest's kernel has cached some of them.
     pub(crate) fn are_cached(&self) -> bool {
-        self.fence.is_some() || self.served.iter().any(|spec| spec.access & CACHED != 0)
+        self.fence.is_some() || self.served.iter().any(|spec| spec.cached)
     }
 
     /// Home has all that the guest has written when this returns. Whoever tells others of the guest calls it before.
@@ -395,10 +393,8 @@ fn shown(served: &[ServedSpec]) -> Vec<Shown> {
     }
     let shown = |spec: &ServedSpec| {
         let (node, inode) = files[&spec.key];
-        let has = |mark: i32| spec.access & mark != 0;
-        let access = spec.access & !(CACHED | WRITE_BEHIND | IN_HOME_TREE);
-        let (cached, write_behind, in_home_tree) = (has(CACHED), has(WRITE_BEHIND), has(IN_HOME_TREE));
-        Shown { file: spec.id, node, stream: spec.stream, access, cached, write_behind, in_home_tree, inode }
+        let ServedSpec { id, stream, access, cached, write_behind, in_home_tree, .. } = *spec;
+        Shown { file: id, node, stream, access, cached, write_behind, in_home_tree, inode }
     };
     served.iter().map(shown).collect()
 }
@@ -464,8 +460,8 @@ fn serve(
     let hooks = pid_files::with_callbacks(changes::with_callback(hooks, fence.clone(), probe), fence, new_pids);
     let (device, hooks) = (devices.pop(), hooks.with_more_devices(devices));
     Ok(match directories {
-        Directories::None => Server::run_with_hooks(device, None, home, agent, shown, own, hooks),
-        Directories::Own(trees) => Server::run_with_hooks(device, Some(trees), home, agent, shown, own, hooks),
+        Directories::None => Server::run(device, None, home, agent, shown, own, hooks),
+        Directories::Own(trees) => Server::run(device, Some(trees), home, agent, shown, own, hooks),
         Directories::Shared(seat) => Server::run_in_environment(device, seat, home, agent, shown, hooks),
     }?)
 }
@@ -476,7 +472,15 @@ mod tests {
 
     #[test]
     fn each_file_has_the_number_that_it_has_at_home() {
-        let spec = |id, key: &str| ServedSpec { id, key: key.into(), stream: false, access: 0 };
+        let spec = |id, key: &str| ServedSpec {
+            id,
+            key: key.into(),
+            stream: false,
+            access: 0,
+            cached: false,
+            write_behind: false,
+            in_home_tree: false,
+        };
         let specs = [spec(2, "file[1d:2a]"), spec(5, "pipe:[70]"), spec(6, "file[1d:2a]"), spec(7, "file[1e:2a]"), spec(8, "file[1e:1]")];
         let files: Vec<_> = shown(&specs).iter().map(|shown| (shown.node, shown.inode)).collect();
         assert_eq!(places(&specs), [0, 0, 0, 1, 1]);

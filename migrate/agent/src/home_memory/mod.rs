@@ -183,9 +183,9 @@ impl HomeMemory {
                 }
                 armed
             });
-            let uffd = armed?.context("cannot register its semaphores with a userfaultfd (needs Linux 5.14)")?;
+            let uffd = armed?.context("cannot register its semaphores with a userfaultfd")?;
             for array in addresses_of(mappings, &[Kind::Array]) {
-                mosix_shm::guest::trap_array(uffd.as_fd(), &array).context("cannot write-protect its shared arrays (needs Linux 6.4)")?;
+                mosix_shm::guest::trap_array(uffd.as_fd(), &array).context("cannot write-protect its shared arrays")?;
             }
             mosix_sys::descriptors::send(to_server.as_fd(), uffd.as_fd()).context("the supervisor of system calls has ended")?;
             self.kept.push(uffd);

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use mosix_protocol::agent::FromAgent;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::local::MoveError;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -25,7 +24,6 @@ struct Ready {
     parent: bool,
     children: bool,
     terminal: bool,
-    memory: bool,
     files: bool,
     proxies: bool,
     recalls: bool,
@@ -62,9 +60,6 @@ impl Agent {
         if ready.children {
             self.reap()?;
         }
-        if ready.memory {
-            self.restore(RestoreEvent::MemoryComplete)?;
-        }
         while ready.proxies
             && let Some(signal) = self.proxies.next_signal()
         {
@@ -73,7 +68,7 @@ impl Agent {
         if ready.lookups
             && let Some(service) = self.lookups.accept()
         {
-            self.send(Extension::Lookup(service).into())?;
+            self.send(FromAgent::Lookup(service))?;
         }
         if ready.recalls {
             // The bell also rings when a program starts.
@@ -125,14 +120,13 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, memory, recalls, kills, fence, server_fence, lookups] = [
+        let [control, children, parent, terminal, files, proxies, recalls, kills, fence, server_fence, lookups] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
             self.terminal.interest().filter(|_| is_running),
             self.files.interest(),
             self.proxies.reports(),
-            self.migration.interest().filter(|_| is_running),
             self.recalls.bell().filter(|_| is_running),
             self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
             self.recalls.memory.interest().filter(|_| is_running),
@@ -157,7 +151,6 @@ impl Agent {
             children: is_ready(children),
             parent: is_ready(parent),
             terminal: is_ready(terminal) || has_unsent(),
-            memory: is_ready(memory),
             files: is_ready(files),
             proxies: is_ready(proxies),
             recalls: is_ready(recalls),
@@ -201,7 +194,7 @@ impl Agent {
             Some(ParentNews::Memory(answer)) => RestoreEvent::MemoryAnswer(answer),
             Some(ParentNews::Prepared) => RestoreEvent::Restored,
             Some(ParentNews::Running) => RestoreEvent::Resumed,
-            Some(ParentNews::Failed { why, never_ran }) => RestoreEvent::Failed { error: MoveError::decode(&why), never_ran },
+            Some(ParentNews::Failed { error, never_ran }) => RestoreEvent::Failed { error, never_ran },
             Some(ParentNews::Status { status, usage }) => return self.root_status(status, usage),
             Some(ParentNews::Signal(signal)) => return self.forward_signal(signal),
             None if matches!(self.migration.phase(), Phase::Waiting | Phase::Restoring) => {

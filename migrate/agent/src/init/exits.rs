@@ -1,8 +1,7 @@
 //! Reaps init's children, and reports an exit to home after the output that preceded it.
 
 use anyhow::Result;
-use mosix_protocol::agent::FromAgent;
-use mosix_protocol::agent::extension::{Extension, Usage};
+use mosix_protocol::agent::{FromAgent, Usage};
 
 use super::{Agent, Reuse};
 use crate::channels::relay::Relay;
@@ -58,7 +57,7 @@ impl Agent {
         if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
             self.report_descendant_exits(&self.processes.exited())?;
             if self.reuse == Reuse::Wanted {
-                self.send(Extension::Idle.into())?;
+                self.send(FromAgent::Idle)?;
                 self.reuse = Reuse::Announced;
             }
             self.send(FromAgent::Empty)?;
@@ -73,7 +72,7 @@ impl Agent {
         if self.relay().drain()? || !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
             return Ok(true);
         }
-        let must_wait = self.channels.file_waits_for_credit() || self.terminal.waits_for_credit();
+        let must_wait = self.terminal.waits_for_credit();
         Ok(self.processes.is_drain_overdue() && !must_wait && self.freezer.holds_anybody())
     }
 

@@ -23,7 +23,7 @@ impl Agent {
     /// Serves the waiting call, if there is one. Takes a round trip to home.
     pub(super) fn serve_kill(&mut self) -> Result<()> {
         let Some(request) = self.recalls.kills().and_then(Requests::take) else { return Ok(()) };
-        let result = match self.kill_for_home(request).filter(|_| self.recalls.is_kill_served) {
+        let result = match self.kill_for_home(request) {
             Some(kill) => self.ask_home(kill)?,
             None => KillResult::Unserved,
         };

@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 
 use anyhow::{Context, Result, bail};
-use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
 use mosix_sys::cgroup::Cgroup;
@@ -86,7 +85,10 @@ impl Agent {
         match order {
             // Migration
             ToAgent::Memory(order) if phase == Phase::Waiting => self.restore(RestoreEvent::MemoryOrder(order))?,
-            ToAgent::Restore { carried } if phase == Phase::Waiting => self.restore(RestoreEvent::ImagesComplete(carried))?,
+            ToAgent::Restore { carried } if phase == Phase::Waiting => {
+                self.lookups.listen()?;
+                self.restore(RestoreEvent::ImagesComplete(carried))?;
+            }
             ToAgent::Commit if phase == Phase::Restoring => self.restore(RestoreEvent::Commit)?,
             ToAgent::Abort if phase == Phase::Restoring => self.restore(RestoreEvent::Abort)?,
             ToAgent::Dump { images_dir, skeleton } => self.dump(&relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref())?,
@@ -110,20 +112,7 @@ impl Agent {
                 self.request_recall()?;
             }
 
-            ToAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
-                Some(Extension::Sender { pid, uid }) if phase == Phase::Running => {
-                    let is_ancestor = [self.setup.ppid, self.setup.pgid, self.setup.sid].contains(&pid);
-                    let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
-                    self.processes.senders.expect(pid, uid, has_stand_in);
-                }
-                Some(Extension::Mark(mark)) => self.files.reach_mark(mark)?,
-                Some(Extension::KeepsEnvironment) => self.reuse = super::Reuse::Wanted,
-                Some(Extension::WantsUsage) => self.processes.reports_usage = true,
-                Some(Extension::Freeze(true)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
-                Some(Extension::Freeze(false)) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).thaw()?,
-                Some(Extension::ServesNames) => self.lookups.listen()?,
-                _ => {}
-            },
+            ToAgent::KeepsSeat => self.reuse = super::Reuse::Wanted,
 
             // Channels
             ToAgent::Connect { listener, id, socket } if NameService::of_listener(listener).is_some() => {
@@ -144,9 +133,7 @@ impl Agent {
                 channels.expect_descriptors(id, &mut shim)?;
             }
             ToAgent::Passed { id } => self.channels.resume_output(id),
-            // An older shim offers to read outputs itself. It does so only if the agent lends them.
-            #[allow(deprecated)]
-            ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => {}
+            ToAgent::Mark(mark) => self.files.reach_mark(mark)?,
             ToAgent::Pending => {
                 self.terminal.watch_for_readers();
                 self.relay().request_terminal_input()?;
@@ -154,6 +141,13 @@ impl Agent {
             ToAgent::Terminal { window, modes } => self.change_terminal(window, modes)?,
 
             // Processes
+            ToAgent::Sender { pid, uid } if phase == Phase::Running => {
+                let is_ancestor = [self.setup.ppid, self.setup.pgid, self.setup.sid].contains(&pid);
+                let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
+                self.processes.senders.expect(pid, uid, has_stand_in);
+            }
+            ToAgent::Freeze(true) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
+            ToAgent::Freeze(false) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).thaw()?,
             ToAgent::Signal { pid, signo, value, reach } if phase == Phase::Running => {
                 // The guest's SIGSTOP to its process group may have stopped the parent process, which must report its continuation.
                 if signo == libc::SIGCONT && self.setup.ppid > 1 && self.parent.is_connected() {
@@ -166,7 +160,6 @@ impl Agent {
                 self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.reach(count))
             }
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
-            ToAgent::ServesKill => self.recalls.is_kill_served = true,
             ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
             ToAgent::Seen { pid } => self.processes.mark_with_stub(pid),
             ToAgent::Root { pid, .. } => {
@@ -185,9 +178,9 @@ impl Agent {
                 self.forward_ancestor_exits();
             }
 
-            ToAgent::Signal { .. } | ToAgent::Beat => {}
-            other @ (ToAgent::Setup(_)
-            | ToAgent::SetupWithTrees(..)
+            ToAgent::Sender { .. } | ToAgent::Signal { .. } | ToAgent::Freeze(_) | ToAgent::Stamp(..) | ToAgent::Beat => {}
+            other @ (ToAgent::Setup(..)
+            | ToAgent::Joins(_)
             | ToAgent::Site(_)
             | ToAgent::Killed(_)
             | ToAgent::Memory(_)

@@ -50,7 +50,9 @@ pub(super) struct Fixtures {
 impl Seat {
     /// Makes the seat for the first job, and returns the ends of that job's served files. The caller must have one thread.
     pub(super) fn create(control: UnixStream, home: Home, setup: &mut Setup, trees: Trees, is_home: bool) -> Result<(Self, Replacements)> {
+        let criu = fs::File::open(&setup.criu).with_context(|| format!("cannot open {}", setup.criu))?;
         prepare_namespaces(setup)?;
+        crate::files::node_files::keep_criu(criu).context("cannot keep CRIU reachable")?;
         let sigchld = watch_children()?;
         stat_files::start(setup).context("cannot start the server of /proc/PID/stat")?;
         // Before any path in home's directories is looked up.
@@ -84,7 +86,7 @@ impl Seat {
         loop {
             match (self.control.hear(), site) {
                 (Ok(ToAgent::Site(next)), _) => site = Some(next),
-                (Ok(ToAgent::SetupWithTrees(setup, trees)), Some(site)) => return Ok(Some((site, *setup, trees))),
+                (Ok(ToAgent::Setup(setup, trees)), Some(site)) => return Ok(Some((site, *setup, trees))),
                 (Ok(other), _) => self.files.note_job(&other),
                 (Err(ProtocolError::Io(error)), _) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
                 (Err(error), _) => return Err(error).context("mosix-shim has disconnected"),

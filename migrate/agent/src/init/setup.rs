@@ -64,7 +64,6 @@ fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &m
         guest_ends.extend(pty.external()?);
     }
     let freezer = Freezer::known(&setup.freezer);
-    let migration = Migration::start(&setup)?;
     guest_ends.extend(file_ends);
     guest_ends.extend(filter_socket);
     let parent = ParentLink::new(ancestors::start(&setup, terminal.pty(), guest_ends)?, Leaders::new(&setup));
@@ -82,7 +81,7 @@ fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &m
         datagrams,
         processes: Processes::new(freezer.clone()),
         freezer,
-        migration,
+        migration: Migration::default(),
         proxies: Proxies::default(),
         recalls,
         fixtures,

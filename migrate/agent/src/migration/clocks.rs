@@ -14,8 +14,7 @@ use crate::sys;
 const OFFSETS: &str = "/proc/self/timens_offsets";
 const NS_PER_S: i64 = 1_000_000_000;
 
-/// Makes a time namespace for all children. Without effect on a kernel that has no such namespaces (before 5.6, or built so): the
-/// guest then has this node's clocks.
+/// Makes a time namespace for all children. Without effect on a kernel without `CONFIG_TIME_NS`: the guest then has this node's clocks.
 pub(crate) fn set(offsets: ClockOffsets) -> Result<()> {
     if let Err(error) = fs::metadata(OFFSETS) {
         return if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error.into()) };

@@ -59,7 +59,7 @@ pub(crate) fn dump(
         let paused = agreed.and_then(|()| if moment == Moment::Before { Ok(Pause::begin().map(|begun| pause = begun)?) } else { Ok(()) });
         paused.map_err(|error| veto.keep(classify(&error)))
     };
-    let result = dump_and_hold(&Criu::at(&setup.criu), &request, &options, freezer, &aside, deadline, beside);
+    let result = dump_and_hold(&Criu::at(crate::files::node_files::criu()), &request, &options, freezer, &aside, deadline, beside);
     if result.is_err() {
         join_cgroups(setup, &freezer.members())?;
     }
@@ -75,25 +75,20 @@ pub(crate) fn drop_io_workers(freezer: &Freezer, images_dir: &str) -> Result<()>
 }
 
 fn without_memory<'a>(spec: &'a SkeletonSpec, common: DumpOptions<'a>) -> DumpOptions<'a> {
-    match spec {
-        SkeletonSpec::Patched { trust, smaps, kerndat } => DumpOptions {
-            skeleton: Some(Skeleton::Patched { shared: false }),
-            trust: Some(Path::new(trust)),
-            smaps: Some(Path::new(smaps)),
-            kerndat: Some(Path::new(kerndat)),
-            ..common
-        },
-        SkeletonSpec::Plain { parent, kerndat_dir } => {
-            DumpOptions { skeleton: Some(Skeleton::Plain { parent, kerndat_dir: Path::new(kerndat_dir) }), ..common }
-        }
+    DumpOptions {
+        skeleton: Some(Skeleton::Private),
+        trust: Some(Path::new(&spec.trust)),
+        smaps: Some(Path::new(&spec.smaps)),
+        kerndat: Some(Path::new(&spec.kerndat)),
+        ..common
     }
 }
 
-/// An orphan is not in the images, and would be lost, if its parent has only just ended, or if CRIU lacks our patches.
+/// An orphan is not in the images, and would be lost, if its parent has only just ended.
 pub(crate) fn all_are_dumped(freezer: &Freezer, images_dir: &str) -> Result<()> {
     let (here, dumped) = (freezer.members().len(), processes_in(Path::new(images_dir))?.len());
     if here != dumped {
-        bail!("CRIU has dumped {dumped} of its {here} processes: the parent of one has just ended, or this CRIU cannot move orphans");
+        bail!("CRIU has dumped {dumped} of its {here} processes: the parent of one has just ended");
     }
     Ok(())
 }

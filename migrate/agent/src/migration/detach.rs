@@ -1,15 +1,13 @@
 //! Keeps restored processes frozen while CRIU detaches from their threads one by one.
 //!
-//! A running thread may kill one that CRIU still traces, as exit(3) does. CRIU then kills the whole guest, unless it has patch 0029. A child of
-//! init also waits for the exit of its temporary parent, which getppid(2) would show.
+//! A child of init waits for the exit of its temporary parent, which getppid(2) would show. Other processes wait for locks or semaphores.
 
 use std::io;
 use std::path::Path;
 
 use mosix_criu::freezer::{Freezer, WAITING_ROOM, enter_or_gone};
 use mosix_criu::images::processes_in;
-use mosix_protocol::agent::{Setup, Supply};
-use mosix_sys::procfs;
+use mosix_protocol::agent::Setup;
 
 /// The processes that wait only for CRIU to detach.
 pub(crate) struct Detach {
@@ -26,8 +24,7 @@ impl Detach {
 
     /// CRIU is about to detach, and cannot be stopped any more. Processes that wait for locks or semaphores are in the waiting room already.
     pub(crate) fn begin(&mut self, setup: &Setup) {
-        // Only the patched CRIU waits for its memory.
-        if (setup.ppid <= 1 || !matches!(setup.supply, Supply::Waiting { .. }))
+        if setup.ppid <= 1
             && let Err(error) = self.hold(setup)
         {
             eprintln!("mosix-agent: cannot freeze the guest until CRIU has detached: {error:#}");
@@ -38,9 +35,6 @@ impl Detach {
 
     fn hold(&mut self, setup: &Setup) -> anyhow::Result<()> {
         let restored = processes_in(Path::new(&setup.images_dir))?;
-        if setup.ppid > 1 && restored.len() == 1 && procfs::threads(setup.pid)?.len() == 1 {
-            return Ok(());
-        }
         Freezer::create_child(self.room.dir())?;
         for pid in self.guest.read_members()?.into_iter().filter(|pid| restored.contains(pid)) {
             self.room.enter(pid)?;

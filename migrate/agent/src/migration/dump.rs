@@ -43,7 +43,7 @@ impl Agent {
     pub(crate) fn dump(&mut self, images_dir: &str, skeleton: Option<&SkeletonSpec>) -> Result<()> {
         // 1. Check
         if let Some(error) = self.migration.dump_obstacle(self.has_root()) {
-            return self.send(FromAgent::DumpFailed { why: error.encode() });
+            return self.send(FromAgent::DumpFailed { error });
         }
         let mut absence = self.files.begin_absence();
         let external = match self
@@ -52,7 +52,7 @@ impl Agent {
             .and_then(|()| self.list_external(Path::new(images_dir)))
         {
             Ok(external) => external,
-            Err(error) => return self.send(FromAgent::DumpFailed { why: classify(&error).encode() }),
+            Err(error) => return self.send(FromAgent::DumpFailed { error: classify(&error) }),
         };
         let (setup, freezer) = (self.setup.clone(), self.freezer.clone());
         let result = criu_dump::dump(&setup, &freezer, &external.keys, images_dir, skeleton, &mut |moment| {
@@ -71,7 +71,7 @@ impl Agent {
         // 5. Hold
         if let Err(error) = result {
             self.terminal.put_back_unread()?;
-            return self.send(FromAgent::DumpFailed { why: classify(&error).encode() });
+            return self.send(FromAgent::DumpFailed { error: classify(&error) });
         }
         self.migration.hold();
         self.send(FromAgent::Dumped)
@@ -100,7 +100,7 @@ impl Agent {
         }
         self.channels.check_descriptors()?;
         let relayed = self.relayed_sockets().map(|(_, inode)| u64::from(inode)).collect();
-        anchors::check_rings(&self.freezer.members(), Path::new(&self.setup.criu))?;
+        anchors::check_rings(&self.freezer.members())?;
         anchors::check(&self.freezer.members(), &relayed, self.setup.network.is_some())
     }
 

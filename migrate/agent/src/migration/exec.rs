@@ -7,9 +7,9 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_exec::Exec;
 use mosix_protocol::agent::Setup;
 use mosix_sys::sys::{Stop, detach, kill, resume, seize, wait};
+use mosix_transfer::exec::Exec;
 use nix::unistd::{Pid, setpgid};
 use rustix::pipe::{PipeFlags, pipe_with};
 

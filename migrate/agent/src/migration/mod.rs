@@ -1,6 +1,6 @@
 //! The guest's arrival and departure. [`restore`] and [`dump`] have the phases in order, and [`Migration`] has the state between them.
 //!
-//! [`lazy_memory`] supplies pages after the guest has resumed, [`clocks`] keeps its time continuous, and [`criu_dump`] runs CRIU. [`split`] is
+//! [`clocks`] keeps the guest's time continuous, and [`criu_dump`] runs CRIU. [`split`] is
 //! a second agent that dumps only some of the guest's processes. [`exec`] starts a placed job without CRIU.
 
 pub(crate) mod clocks;
@@ -8,28 +8,19 @@ mod criu_dump;
 pub(crate) mod detach;
 mod dump;
 pub(crate) mod exec;
-mod lazy_memory;
 pub(crate) mod restore;
 pub(crate) mod split;
-mod userfaultfd_keeper;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::{Context, Result};
 use mosix_criu::images::limits::Limits;
 use mosix_criu::images::processes_in;
-use mosix_exec::Exec;
-use mosix_protocol::agent::{Placed, Setup, Supply, ToAgent};
+use mosix_protocol::agent::{Placed, ToAgent};
 use mosix_protocol::local::MoveError;
+use mosix_transfer::exec::Exec;
 use mosix_transfer::failure::FirstError;
-
-use crate::processes::ancestors::reserve_numbers;
-use lazy_memory::LazyMemory;
-use userfaultfd_keeper::Keeper;
 
 /// Maximum number of orders postponed during a dump. The shim normally holds them back itself.
 const MAX_POSTPONED: usize = 64;
@@ -64,9 +55,6 @@ pub(crate) struct Migration {
     served: Vec<Placed>,
     /// Orders that arrived during a dump.
     postponed: VecDeque<ToAgent>,
-    /// Waits here until the images show whether any memory comes later.
-    keeper: Option<Keeper>,
-    lazy_memory: Option<LazyMemory>,
     /// Timeouts of the guest's blocked calls, for the next dump.
     timeouts: Option<Limits>,
     /// Why init has vetoed the restore. CRIU returns only the text.
@@ -74,15 +62,6 @@ pub(crate) struct Migration {
 }
 
 impl Migration {
-    /// May fork, so the caller must have one thread.
-    pub(crate) fn start(setup: &Setup) -> Result<Self> {
-        if !matches!(setup.supply, Supply::Store { .. }) {
-            return Ok(Self::default());
-        }
-        reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
-        Ok(Self { keeper: Some(Keeper::start()?), ..Self::default() })
-    }
-
     pub(crate) fn phase(&self) -> Phase {
         self.phase
     }
@@ -108,33 +87,6 @@ impl Migration {
         std::mem::take(&mut self.served)
     }
 
-    /// Starts to serve the memory that is not in the images. Returns whether there is any.
-    fn serve_lazy_memory(&mut self, setup: &Setup) -> Result<bool> {
-        if let (Supply::Store { dir }, Some(keeper)) = (&setup.supply, self.keeper.take()) {
-            let limit = Duration::from_millis(setup.criu_deadline_ms);
-            self.lazy_memory = LazyMemory::serve(Path::new(&setup.images_dir), Path::new(dir), limit, keeper)?;
-        }
-        Ok(self.lacks_memory())
-    }
-
-    fn lacks_memory(&self) -> bool {
-        self.lazy_memory.is_some()
-    }
-
-    fn begin_filling(&self) -> Result<()> {
-        self.lazy_memory.as_ref().map_or(Ok(()), LazyMemory::begin)
-    }
-
-    /// Readable when all memory is in, or cannot be supplied.
-    pub(crate) fn interest(&self) -> Option<BorrowedFd<'_>> {
-        self.lazy_memory.as_ref().map(AsFd::as_fd)
-    }
-
-    /// After an error init must exit, because the guest lacks pages.
-    fn finish_filling(&mut self) -> Result<()> {
-        self.lazy_memory.take().map_or(Ok(()), |memory| memory.finish().map(drop))
-    }
-
     fn begin_running(&mut self) {
         (self.phase, self.timeouts) = (Phase::Running, Some(Limits::begin()));
     }
@@ -152,10 +104,8 @@ impl Migration {
 
     /// The reason why a dump cannot begin, if any.
     fn dump_obstacle(&self, has_root: bool) -> Option<MoveError> {
-        if !self.is_running() || !has_root {
-            return Some(MoveError::failed("the first process of the group has exited; the remaining processes stay where they are"));
-        }
-        self.lacks_memory().then(|| MoveError::transient("the memory of the process has not arrived completely; try again in a moment"))
+        let why = "the first process of the group has exited; the remaining processes stay where they are";
+        (!self.is_running() || !has_root).then(|| MoveError::failed(why))
     }
 
     fn hold(&mut self) {

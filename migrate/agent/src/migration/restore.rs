@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use mosix_attributes::credits;
 use mosix_criu::images::{numbers_in, sockets, written};
-use mosix_exec::Exec;
 use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Placed, Supply};
 use mosix_protocol::local::MoveError;
+use mosix_transfer::exec::Exec;
 use mosix_transfer::failure::classify;
 
 use crate::init::Agent;
@@ -24,7 +24,6 @@ pub(crate) enum RestoreEvent {
     Restored,
     Commit,
     Resumed,
-    MemoryComplete,
     Abort,
     Failed { error: MoveError, never_ran: bool },
 }
@@ -38,7 +37,6 @@ impl Agent {
     /// 4. **Prepare.** The processes exist but have not run. Init does all remaining work that can fail.
     /// 5. **Commit.** Home has chosen this copy, and CRIU resumes it.
     /// 6. **Run.** Init makes the stand-ins for semaphores fault, delivers unread input and starts to relay.
-    /// 7. **Fill.** The last lazy page is in, so the guest can be dumped again.
     pub(crate) fn restore(&mut self, event: RestoreEvent) -> Result<()> {
         match event {
             // 1. Ready
@@ -73,19 +71,13 @@ impl Agent {
                     return self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: true });
                 }
                 self.recalls.memory.release(&self.freezer)?;
-                self.start_relaying()?;
-                if self.migration.lacks_memory() { Ok(()) } else { self.send(FromAgent::Filled) }
-            }
-            // 7. Fill
-            RestoreEvent::MemoryComplete => {
-                self.migration.finish_filling()?;
-                self.send(FromAgent::Filled)
+                self.start_relaying()
             }
             // After a veto CRIU kills the processes, and the parent reports the failure.
             RestoreEvent::Abort => self.parent.send(&ParentOrder::Veto("home aborted the move".into())),
             RestoreEvent::Failed { error, never_ran } => {
-                let why = self.migration.veto.take(error).encode();
-                self.send(FromAgent::Failed { why, never_ran })?;
+                let error = self.migration.veto.take(error);
+                self.send(FromAgent::Failed { error, never_ran })?;
                 self.migration.end();
                 Ok(())
             }
@@ -112,9 +104,7 @@ impl Agent {
         let order = if Exec::is_in(Path::new(&self.setup.images_dir)) {
             self.recalls.prepare(&self.setup, &carried.served).map(|()| ParentOrder::Exec)
         } else {
-            self.adapt_images(&carried.sockets, &carried.callers, &carried.served)
-                .and_then(|()| self.migration.serve_lazy_memory(&self.setup))
-                .map(|lazy| ParentOrder::Restore { lazy })
+            self.adapt_images(&carried.sockets, &carried.callers, &carried.served).map(|()| ParentOrder::Restore)
         };
         match order {
             Ok(order) => self.parent.send(&order),
@@ -150,7 +140,6 @@ impl Agent {
         if self.setup.supply == Supply::Images {
             pids.iter().try_for_each(|pid| self.freezer.enter(*pid))?;
         }
-        self.migration.begin_filling()?;
         cgroups::join_cgroups(&self.setup, &pids)?;
         cgroups::pin(&self.setup, &pids)?;
         self.files.claim_mappings(&pids, self.recalls.is_home())?;

@@ -58,8 +58,7 @@ fn work(control: UnixStream, setup: &Setup, spec: &PartSpec) -> Result<()> {
         match control.hear() {
             Ok(ToAgent::Dump { images_dir, skeleton }) => {
                 let result = dump(&mut control, setup, spec, &freezer, &relocated(&images_dir), skeleton.map(relocated_skeleton).as_ref());
-                control
-                    .tell(&result.map_or_else(|error| FromAgent::DumpFailed { why: classify(&error).encode() }, |()| FromAgent::Dumped))?;
+                control.tell(&result.map_or_else(|error| FromAgent::DumpFailed { error: classify(&error) }, |()| FromAgent::Dumped))?;
             }
             Ok(ToAgent::Kill) => return Ok(()),
             // What is for the process goes to the guest's own agent.

@@ -25,7 +25,7 @@ fn address() -> PathBuf {
     workshop::path(DIRECTORY).join("socket")
 }
 
-/// For the supervisor. Fails if home serves no names.
+/// For the supervisor.
 pub(crate) fn redirect(socket: &OwnedFd, service: NameService) -> io::Result<()> {
     connect(socket, &SocketAddrUnix::new(address())?)?;
     Ok(send(socket, &service.listener().to_ne_bytes(), SendFlags::NOSIGNAL).map(drop)?)

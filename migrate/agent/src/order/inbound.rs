@@ -5,9 +5,8 @@
 //!
 //! Input needs no refresh if its [`Stamp`] had arrived before an earlier one began.
 
-use mosix_order::Gate;
-use mosix_protocol::agent::ToAgent;
-use mosix_protocol::agent::extension::{self, Extension, Stamp};
+use mosix_protocol::agent::{Stamp, ToAgent};
+use mosix_protocol::order::Gate;
 
 /// Maximum number of queued orders. A further order blocks init until the refresh is complete.
 const MAX_QUEUED: usize = 1024;
@@ -40,7 +39,7 @@ impl Inbound {
     /// Must see each order before its admission. Returns whether a stamp shows that the cached files are current for it.
     pub(crate) fn check_stamp(&mut self, order: &ToAgent) -> bool {
         let stamped = self.stamped.take();
-        if let Some(Extension::Stamp(id, stamp)) = Extension::of(order) {
+        if let ToAgent::Stamp(id, stamp) = *order {
             (self.stamped, self.newest) = (Some(id), Some(stamp));
         }
         matches!(order, ToAgent::Data { id, .. } if stamped == Some(*id)) && self.newest == self.refreshed
@@ -49,7 +48,7 @@ impl Inbound {
     pub(crate) fn admission(&self, order: &ToAgent, needs_refresh: bool) -> Admission {
         // A write that waits for an echo has locked its page, for which the refresh may be waiting.
         let is_urgent = matches!(order, ToAgent::Kill | ToAgent::Abort | ToAgent::Beat | ToAgent::Echo(_) | ToAgent::Processes(_));
-        let is_stamp = matches!(Extension::of(order), Some(Extension::Stamp(..)));
+        let is_stamp = matches!(order, ToAgent::Stamp(..));
         if is_urgent || is_stamp || self.orders.is_empty() && !needs_refresh {
             Admission::Now
         } else if order.is_daily() && self.orders.len() < MAX_QUEUED {
@@ -85,7 +84,7 @@ impl Inbound {
 pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
     match order {
         // These keys reach a whole job. A shell must have its signal before it learns that a child on another node has died of it.
-        ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } | ToAgent::Data { id: extension::CHANNEL, .. } => false,
+        ToAgent::Signal { signo: libc::SIGINT | libc::SIGQUIT, .. } => false,
         ToAgent::Signal { .. }
         | ToAgent::Data { .. }
         | ToAgent::Descriptors { .. }
@@ -94,7 +93,11 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Closed { .. }
         | ToAgent::AwaitExit { .. }
         | ToAgent::Terminal { .. } => true,
-        ToAgent::Setup(_)
+        ToAgent::Setup(..)
+        | ToAgent::Sender { .. }
+        | ToAgent::Stamp(..)
+        | ToAgent::Mark(_)
+        | ToAgent::Freeze(_)
         | ToAgent::ServesDescriptors { .. }
         | ToAgent::Passed { .. }
         | ToAgent::Memory(_)
@@ -114,15 +117,13 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Kill
         | ToAgent::Echo(_)
         | ToAgent::Processes(_)
-        | ToAgent::SetupWithTrees(..)
+        | ToAgent::Joins(_)
         | ToAgent::Site(_)
         | ToAgent::Stays
         | ToAgent::OverdueRecall(_)
         | ToAgent::Beat
-        | ToAgent::ServesKill
+        | ToAgent::KeepsSeat
         | ToAgent::Killed(_) => false,
-        #[allow(deprecated)]
-        ToAgent::Borrow | ToAgent::BorrowWithSockets | ToAgent::Returned { .. } => false,
     }
 }
 
@@ -175,7 +176,7 @@ mod tests {
                 match step {
                     0 => home += 1,
                     1 => link.push_back(announcement),
-                    2 => link.extend([Extension::Stamp(1, Stamp::new(0, home.into())).into(), announcement]),
+                    2 => link.extend([ToAgent::Stamp(1, Stamp::new(0, home.into())), announcement]),
                     3 if refresh.is_some() => {
                         cached = refresh.take().unwrap();
                         queue.finish_refresh();
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_refreshed_stamp_counts_for_the_next_input_of_its_channel() {
-        let (mut queue, stamp) = (Inbound::default(), || ToAgent::from(Extension::Stamp(1, Stamp::new(0, 7))));
+        let (mut queue, stamp) = (Inbound::default(), || ToAgent::Stamp(1, Stamp::new(0, 7)));
         queue.check_stamp(&stamp());
         assert!(!queue.check_stamp(&input(1)));
         queue.push(input(1), true);

@@ -98,7 +98,7 @@ fn be_parent(setup: &Setup, link: Link, ends: Ends) -> Result<()> {
 }
 
 /// The number of the guest's parent; if that is init, one that the guest hardly has.
-pub(crate) fn parent_number(setup: &Setup) -> Result<i32> {
+fn parent_number(setup: &Setup) -> Result<i32> {
     if setup.ppid > 1 { Ok(setup.ppid) } else { Ok(largest_number().context("cannot read the maximum PID")? - 2) }
 }
 

@@ -26,8 +26,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
-use mosix_protocol::agent::extension::{Extension, Usage};
-use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup};
+use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup, Usage};
 use nix::unistd::{Pid, getpgid, getsid};
 
 use crate::control::Sink;
@@ -47,8 +46,6 @@ pub(crate) struct Processes {
     freezer: Freezer,
     /// Exit status and resource usage of the root, until they are reported.
     root_exit: Option<(End, Usage)>,
-    /// Home wants that usage.
-    pub(crate) reports_usage: bool,
     pub(crate) senders: senders::Senders,
     /// Status of a stop of the root that is reported when the restore is complete.
     pub(crate) early_stop: Option<i32>,
@@ -71,7 +68,6 @@ impl Processes {
             rest: rest::Rest::new(freezer.dir()),
             freezer,
             root_exit: None,
-            reports_usage: false,
             senders: senders::Senders::default(),
             early_stop: None,
             descendants: Tree::default(),
@@ -124,7 +120,7 @@ impl Processes {
         }
         self.scan_due = Instant::now() + self.scan_interval;
         let stopped = self.census.stopped().filter(|pid| self.descendants.has(*pid));
-        self.stops.changes(stopped, stops::is_stopped).into_iter().try_for_each(|change| shim.send(change.into()))
+        self.stops.changes(stopped, stops::is_stopped).into_iter().try_for_each(|change| shim.send(change))
     }
 
     /// Reports new processes, and changes of group or name. Returns whether there was any activity.
@@ -197,7 +193,7 @@ impl Processes {
         let Some((end, usage)) = self.root_exit.take() else { return Vec::new() };
         self.census.forget(pid);
         let exit = FromAgent::Exited { pid, end, cpu_ms: usage.cpu_us().cast_unsigned() / 1000 };
-        self.reports_usage.then(|| Extension::Usage(usage).into()).into_iter().chain([exit]).collect()
+        vec![FromAgent::Usage(usage), exit]
     }
 
     /// Prepares the orphan `pid` to become the root, and returns its process group and session. `None` if it is no live orphan.
@@ -299,8 +295,9 @@ mod tests {
             Some(FromAgent::Stopped { signal: libc::SIGTSTP })
         );
         assert_eq!(processes.remove_root(7), []);
-        assert_eq!(processes.root_status(libc::W_EXITCODE(3, 0), Usage::new(15_000, 5000, 0)), None);
-        assert_eq!(processes.remove_root(7), [FromAgent::Exited { pid: 7, end: End::Exited(3), cpu_ms: 20 }]);
+        let usage = Usage::new(15_000, 5000, 0);
+        assert_eq!(processes.root_status(libc::W_EXITCODE(3, 0), usage), None);
+        assert_eq!(processes.remove_root(7), [FromAgent::Usage(usage), FromAgent::Exited { pid: 7, end: End::Exited(3), cpu_ms: 20 }]);
         assert!(!processes.has_root_exited());
     }
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use mosix_criu::{Criu, CriuError, Region, Reply, RestoreOptions, RestoreRequest, Stage, WaitingRestore};
-use mosix_exec::Exec;
-use mosix_protocol::agent::extension::Usage;
-use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply};
+use mosix_protocol::agent::{MemoryOrder, SentSignal, Setup, Supply, Usage};
+use mosix_protocol::local::MoveError;
+use mosix_transfer::exec::Exec;
 use mosix_transfer::failure::classify;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -47,8 +47,7 @@ pub(crate) enum ParentNews {
     Running,
     /// Nothing is left of it.
     Failed {
-        /// An encoded `MoveError`.
-        why: String,
+        error: MoveError,
         /// That is certain.
         never_ran: bool,
     },
@@ -62,10 +61,7 @@ pub(crate) enum ParentNews {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ParentOrder {
     Memory(MemoryOrder),
-    Restore {
-        /// Some memory comes later; init serves it.
-        lazy: bool,
-    },
+    Restore,
     /// The guest is a placed job, and has no images.
     Exec,
     Go,
@@ -121,7 +117,7 @@ pub(crate) fn run(setup: &Setup, link: Link, ends: Ends, group: Option<i32>) -> 
             // CRIU kills what it has made, and then says that it failed. Of one that just ended something may have escaped.
             let is_killed = matches!(error.downcast_ref(), Some(CriuError::Refused { .. } | CriuError::Vetoed(_)))
                 || Exec::is_in(Path::new(&setup.images_dir));
-            let told = link.send(&ParentNews::Failed { why: classify(&error).encode(), never_ran: is_killed && !resumes });
+            let told = link.send(&ParentNews::Failed { error: classify(&error), never_ran: is_killed && !resumes });
             // Init closes its end when a move is aborted, and that is then the cause of this failure.
             return told
                 .or_else(|error| if matches!(error.downcast_ref(), Some(Errno::EPIPE | Errno::ECONNRESET)) { Ok(()) } else { Err(error) });
@@ -156,7 +152,6 @@ fn orphan_guest() -> Result<()> {
 /// Sets `resumes` when CRIU begins to let it go.
 fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, resumes: &mut bool) -> Result<()> {
     mosix_attributes::oom::unprotect_self().context("cannot reset oom_score_adj")?;
-    supervisor::before_restore(&ends.pipes)?;
     let helper = ends.pipes.iter().any(|(key, _)| key == USERS).then(Helper::start).transpose()?;
     let inherit: Vec<_> =
         ends.pipes.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).chain(helper.as_ref().map(Helper::for_criu)).collect();
@@ -167,7 +162,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
         shell_job: setup.is_shell_job(),
     };
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
-    let (criu, mut detach) = (Criu::at(&setup.criu), Detach::new(setup));
+    let (criu, mut detach) = (Criu::at(crate::files::node_files::criu()), Detach::new(setup));
     let mut on_stage = |stage| match stage {
         Stage::PostRestore => await_commit(setup, link, ends),
         Stage::PreResume => {
@@ -185,10 +180,10 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
     match &setup.supply {
         Supply::Images => match link.receive()? {
             ParentOrder::Exec => return execute(setup, link, ends, group),
-            order => {
-                is_lazy(order)?;
+            ParentOrder::Restore => {
                 criu.restore(&request, &common, deadline, &mut on_stage)?;
             }
+            other => return Err(anyhow!("expected the order to restore, not {other:?}")),
         },
         Supply::Waiting { kerndat } => {
             let options = RestoreOptions { kerndat: Some(Path::new(kerndat)), ..common };
@@ -196,12 +191,6 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
             link.send(&ParentNews::Waiting { pid: waiting.pid() })?;
             take_memory(link, &waiting)?;
             waiting.go(deadline, &mut on_stage)?;
-        }
-        Supply::Store { .. } => {
-            let ready = criu.ready_restore(&request, &common)?;
-            link.send(&ParentNews::Waiting { pid: ready.pid() })?;
-            let lazy = is_lazy(link.receive()?)?;
-            ready.go(lazy, deadline, &mut on_stage)?;
         }
     }
     drop(helper);
@@ -237,19 +226,11 @@ fn await_commit(setup: &Setup, link: &Link, ends: &Ends) -> Reply {
     ask(link, |group| ends.terminal.iter().for_each(|terminal| pty::give_to(terminal, group, setup.sid)))
 }
 
-/// Whether some memory comes after this order to restore.
-fn is_lazy(order: ParentOrder) -> Result<bool> {
-    match order {
-        ParentOrder::Restore { lazy } => Ok(lazy),
-        other => Err(anyhow!("expected the order to restore, not {other:?}")),
-    }
-}
-
 /// Until the order to restore.
 fn take_memory(link: &Link, waiting: &WaitingRestore) -> Result<()> {
     loop {
         match link.receive()? {
-            ParentOrder::Restore { .. } => return Ok(()),
+            ParentOrder::Restore => return Ok(()),
             ParentOrder::Memory(order) => {
                 let answer = match obey(waiting, order) {
                     Ok(answer) => Ok(answer),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mosix_protocol::agent::extension::Extension;
+use mosix_protocol::agent::FromAgent;
 use mosix_sys::procfs;
 
 /// The processes that home may take for stopped, each with whether this node has said so.
@@ -16,10 +16,10 @@ impl Stops {
     }
 
     /// The messages for home after a scan has found the `stopped` processes.
-    pub(super) fn changes(&mut self, stopped: impl Iterator<Item = i32>, is_stopped: impl Fn(i32) -> bool) -> Vec<Extension> {
+    pub(super) fn changes(&mut self, stopped: impl Iterator<Item = i32>, is_stopped: impl Fn(i32) -> bool) -> Vec<FromAgent> {
         let new = stopped.filter(|pid| is_stopped(*pid) && self.0.insert(*pid, true) != Some(true));
-        let mut changes: Vec<_> = new.map(Extension::Stopped).collect();
-        changes.extend(self.0.extract_if(.., |pid, _| !is_stopped(*pid)).map(|(pid, _)| Extension::Runs(pid)));
+        let mut changes: Vec<_> = new.map(FromAgent::ChildStopped).collect();
+        changes.extend(self.0.extract_if(.., |pid, _| !is_stopped(*pid)).map(|(pid, _)| FromAgent::ChildRuns(pid)));
         changes
     }
 }
@@ -37,8 +37,8 @@ mod tests {
     fn each_change_is_reported_once() {
         let mut stops = Stops::of_restored([1, 2].into_iter());
         let mut scan = |stopped: i32| stops.changes([stopped].into_iter(), |pid| pid == stopped);
-        assert_eq!(scan(1), [Extension::Stopped(1), Extension::Runs(2)]);
+        assert_eq!(scan(1), [FromAgent::ChildStopped(1), FromAgent::ChildRuns(2)]);
         assert_eq!(scan(1), []);
-        assert_eq!(scan(3), [Extension::Stopped(3), Extension::Runs(1)]);
+        assert_eq!(scan(3), [FromAgent::ChildStopped(3), FromAgent::ChildRuns(1)]);
     }
 }

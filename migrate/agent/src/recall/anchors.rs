@@ -8,7 +8,6 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use mosix_criu::Criu;
 use mosix_eligibility::io_uring;
 use mosix_sys::{procfs, sys};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -34,14 +33,11 @@ pub(crate) fn check(pids: &[i32], relayed: &BTreeSet<u64>, has_network: bool) ->
     Ok(())
 }
 
-/// Checks the io_uring instances of a guest that the program `criu` is to dump.
-pub(crate) fn check_rings(pids: &[i32], criu: &Path) -> Result<()> {
+/// Checks the io_uring instances of a guest that is to be dumped.
+pub(crate) fn check_rings(pids: &[i32]) -> Result<()> {
     for &pid in pids.iter().filter(|pid| io_uring::is_used_by(**pid)) {
         if let Some(refusal) = io_uring::refusal(pid) {
             bail!("process {pid} stays at home: {refusal}");
-        }
-        if !Criu::at(criu).features()?.io_uring() {
-            bail!("process {pid} has an io_uring, and this node's CRIU lacks the patch for it");
         }
     }
     Ok(())

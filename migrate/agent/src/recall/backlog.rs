@@ -7,8 +7,7 @@
 //! 3. The supervisor answers accept(2) with the real connection, and drops the one that stands for it.
 
 use std::collections::VecDeque;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -16,13 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_protocol::local::MoveError;
+use mosix_sys::descriptors::{receive_message, send_message};
 use mosix_sys::{Threads, procfs, sys, visit};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::net::sockopt::{set_socket_send_buffer_size_force, socket_acceptconn, socket_reuseport};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags,
-    SocketType, recvmsg, sendmsg, socketpair,
-};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
 use serde::{Deserialize, Serialize};
 
 use super::examine;
@@ -125,10 +122,8 @@ impl Backlog {
         };
         let sender = self.sender.as_ref().context(MoveError::transient("the process is being recalled; try again"))?;
         for one in accepted.into_iter().take(MAX_CONNECTIONS) {
-            let (socket, mut space) = (sys::fd_of(one.pid, one.fd)?, [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-            let (sockets, mut control) = ([socket.as_fd()], SendAncillaryBuffer::new(&mut space));
-            control.push(SendAncillaryMessage::ScmRights(&sockets));
-            sendmsg(sender, &[IoSlice::new(&postcard::to_stdvec(&one.listener)?)], &mut control, SendFlags::NOSIGNAL)?;
+            let socket = sys::fd_of(one.pid, one.fd)?;
+            send_message(sender.as_fd(), &postcard::to_stdvec(&one.listener)?, &[socket.as_fd()], SendFlags::empty())?;
             TcpStream::connect_timeout(&reachable(one.listener), TIMEOUT).with_context(|| format!("cannot connect to {}", one.listener))?;
             self.accepted.push(Accepted { inode: procfs::inode_of(one.pid, one.fd), ..one });
         }
@@ -173,11 +168,8 @@ impl Waiting {
     }
 
     fn receive(&self) -> Option<(SocketAddr, TcpStream)> {
-        let (mut bytes, mut space) = ([0; 64], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(&self.receiver, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC).ok()?;
-        let socket =
-            control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None });
+        let mut bytes = [0; 64];
+        let socket = receive_message(self.receiver.as_fd(), &mut bytes, RecvFlags::empty()).ok()?.descriptors.pop();
         Some((postcard::from_bytes(&bytes).ok()?, socket?.into()))
     }
 

@@ -3,15 +3,14 @@
 //! The process that installs the filter sends the listener with sendmsg(2). If the filter holds that call, nobody could answer it, so the
 //! supervisor then takes the listener from that process.
 
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use mosix_sys::{procfs, sys};
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::RecvFlags;
 
 /// The listener exists some hundred microseconds after the program was read, while the guest is frozen.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
@@ -62,8 +61,5 @@ impl Handover {
 }
 
 fn receive(socket: &OwnedFd) -> io::Result<Option<OwnedFd>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT)?;
-    Ok(control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None }))
+    Ok(mosix_sys::descriptors::receive_message(std::os::fd::AsFd::as_fd(socket), &mut [0], RecvFlags::DONTWAIT)?.descriptors.pop())
 }

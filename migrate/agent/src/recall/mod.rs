@@ -52,7 +52,6 @@ use mosix_attributes::file_identity::direct;
 use mosix_attributes::file_identity::started::Patcher;
 use mosix_criu::images::supervised;
 use mosix_eligibility::calls::filter;
-use mosix_files::protocol::CACHED;
 use mosix_protocol::agent::{HeldCall, Placed, Setup, Site, Trees};
 use mosix_sys::park;
 
@@ -66,7 +65,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Where the guest is, with what the supervisor needs there.
 pub(crate) struct Surroundings {
-    /// `None`: the shim is too old to recall guests.
+    /// `None`: nothing recalls the guest.
     pub(crate) site: Option<Site>,
     /// This node's network namespace.
     pub(crate) network: File,
@@ -95,15 +94,10 @@ pub(crate) struct FileLayout {
 impl FileLayout {
     pub(crate) fn of(setup: &Setup, trees: &Trees) -> Self {
         let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
-        let shared = setup
-            .served
-            .iter()
-            .filter(|file| !file.stream && file.access & CACHED == 0)
-            .map(|file| (file.id, file.access & libc::O_ACCMODE))
-            .collect();
+        let shared = setup.served.iter().filter(|file| !file.stream && !file.cached).map(|file| (file.id, file.access)).collect();
         Self {
             is_root_served,
-            pipes: setup.served.iter().filter(|file| file.stream).map(|file| (file.id, file.access & libc::O_ACCMODE)).collect(),
+            pipes: setup.served.iter().filter(|file| file.stream).map(|file| (file.id, file.access)).collect(),
             has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served),
             shared,
         }
@@ -130,8 +124,6 @@ pub(crate) struct Recalls {
     fifos: Option<fifos::Watch>,
     /// The guest's programs ask before they read in `/proc`.
     pub(crate) checks_paths: bool,
-    /// The shim passes held signals to home.
-    pub(crate) is_kill_served: bool,
     /// Its accesses go to the supervisor, too.
     pub(crate) memory: HomeMemory,
 }
@@ -145,8 +137,8 @@ impl Recalls {
         memory_link: Option<UnixStream>,
     ) -> Result<(Self, Replacements)> {
         let is_home = surroundings.is_home();
-        // The way home must stay open. A filter that CRIU inherits can fail the restore, so signals alone do not justify one.
-        let is_harmless = |site: &Site| site.criu_installs_filter && park::own_filters("self") == 0;
+        // The way home must stay open. A filter that CRIU inherits from the shim can fail the restore, so signals alone do not justify another.
+        let is_harmless = |site: &Site| site.wants_filter && park::own_filters("self") == 0;
         let Some(site) = surroundings.site.filter(|site| !is_home || setup.network.is_some() || is_harmless(site)) else {
             return Ok((Self { is_home, ..Self::default() }, Vec::new()));
         };
@@ -167,7 +159,7 @@ impl Recalls {
                 is_home,
                 bell: Some(bell),
                 backlog,
-                program,
+                program: Some(program),
                 fifos,
                 kills: Some(kills),
                 memory: memory.unwrap_or_default(),
@@ -197,12 +189,9 @@ impl Recalls {
         let terms = terms::publish(images)?;
         terms.terminals.map_or(Ok(()), crate::channels::devpts::remount)?;
         let checks_code = terms.withheld.instructions != 0 && !self.is_home;
-        ensure!(
-            self.checks_paths || !checks_code,
-            "a baseline needs the patched CRIU, and the defaults of moving.cpu_clocks and files.home_trees"
-        );
+        ensure!(self.checks_paths || !checks_code, "a baseline needs the defaults of moving.cpu_clocks and files.home_trees");
         let Some(mut program) = self.program.take() else {
-            ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs the patched CRIU on this node");
+            ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs a seccomp filter on this node");
             return Ok(());
         };
         let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
@@ -213,7 +202,7 @@ impl Recalls {
     /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].
     pub(crate) fn arrive(&mut self, setup: &Setup) -> Result<()> {
         if self.bell.is_some() && !mosix_sys::procfs::status(setup.pid)?.seccomp {
-            bail!("CRIU has not installed the seccomp filter: restart mosixd after changing CRIU");
+            bail!("CRIU has not installed the seccomp filter");
         }
         self.backlog.restore(Path::new(&setup.images_dir)).context("cannot restore the connections that wait to be accepted")
     }

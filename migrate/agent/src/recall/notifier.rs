@@ -44,7 +44,7 @@ impl Notifier {
     }
 
     /// Makes the calling thread, which reads the calls, run at once on the CPU that a held thread leaves. A signal interrupts a call only until
-    /// it is read. Kernels before 6.6 lack the flag.
+    /// it is read.
     pub(super) fn read_promptly(&self) {
         // SAFETY: the argument is a number, and no memory is involved.
         let _ = unsafe { set_flags(self.0.as_raw_fd(), SYNC_WAKE_UP) };

@@ -4,10 +4,9 @@
 //! (patch 0024 of CRIU), and sends the listener back. All calls run until a second packet says that CRIU lets the guest go.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -35,12 +34,11 @@ use super::{
 };
 use crate::home_memory::{HomeMemory, buffers, server};
 use crate::network::lookups;
-use crate::processes::ancestors::{ignore_terminal_signals, parent_number, reserve_numbers};
+use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
-/// Name of the socket for a CRIU that installs the filter, and for one that must inherit it.
+/// CRIU's name of the socket.
 const FOR_CRIU: &str = "mosix-filter";
-const FOR_PARENT: &str = "mosix-inherited-filter";
 /// The packet that says that CRIU lets the guest go.
 const RESUMED: [u8; 1] = [1];
 /// `BPF_MAXINSNS` instructions.
@@ -114,34 +112,21 @@ pub(super) fn start(
     surroundings: &mut Surroundings,
     helpers: Helpers,
     files: FileLayout,
-) -> Result<((String, OwnedFd), Option<PendingProgram>)> {
+) -> Result<((String, OwnedFd), PendingProgram)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     reserve_numbers(setup, setup.pid).context("cannot reserve the guest's PIDs")?;
-    let handover = Handover::new(&ours, if site.criu_installs_filter { setup.pid } else { parent_number(setup)? })?;
+    let handover = Handover::new(&ours, setup.pid)?;
     if let Fork::Child = sys::fork()? {
         let served = serve(setup, site, &ours, handover, surroundings, helpers);
         std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()));
     }
     let program = PendingProgram { socket: ours, site, files, checks_code: false };
-    if site.criu_installs_filter {
-        return Ok(((FOR_CRIU.to_owned(), theirs), Some(program)));
-    }
-    // CRIU starts before the images arrive.
-    program.send(setup, &[setup.pid], &[], &[], &HomeMemory::default())?;
-    Ok(((FOR_PARENT.to_owned(), theirs), None))
-}
-
-/// For the process that is about to start CRIU: installs the filter if CRIU cannot.
-pub(crate) fn before_restore(ends: &[(String, OwnedFd)]) -> Result<()> {
-    ends.iter().find(|(key, _)| key == FOR_PARENT).map_or(Ok(()), |(_, socket)| install(socket))
+    Ok(((FOR_CRIU.to_owned(), theirs), program))
 }
 
 /// For a placed job that is about to execute its program: installs the filter as CRIU would.
 pub(crate) fn before_exec(ends: &[(String, OwnedFd)]) -> Result<()> {
-    install(&ends.iter().find(|(key, _)| key == FOR_CRIU).context("the guest has no supervisor of system calls")?.1)
-}
-
-fn install(socket: &OwnedFd) -> Result<()> {
+    let (_, socket) = ends.iter().find(|(key, _)| key == FOR_CRIU).context("the guest has no supervisor of system calls")?;
     let mut program = vec![0; MAX_PROGRAM_BYTES];
     let (length, _) = recv(socket, &mut program[..], RecvFlags::DONTWAIT)?;
     program.truncate(length);
@@ -151,7 +136,7 @@ fn install(socket: &OwnedFd) -> Result<()> {
 
 /// For the parent, before CRIU lets the guest go: all later calls are the guest's own.
 pub(crate) fn before_resume(ends: &[(String, OwnedFd)]) -> Result<()> {
-    for (_, socket) in ends.iter().filter(|(key, _)| key == FOR_CRIU || key == FOR_PARENT) {
+    for (_, socket) in ends.iter().filter(|(key, _)| key == FOR_CRIU) {
         register::open().context("cannot open the register of held calls")?;
         send(socket, &RESUMED, SendFlags::NOSIGNAL).context("the supervisor of system calls has ended")?;
     }
@@ -170,13 +155,11 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, surrou
     ignore_terminal_signals()?;
     let namespaces = Namespaces { guest: File::open("/proc/self/ns/net")?, node: network };
     setns(network, CloneFlags::CLONE_NEWNET).context("cannot enter this node's network namespace")?;
-    let restorer = fs::metadata(&setup.criu).ok().filter(|_| !site.criu_installs_filter).map(|found| (found.dev(), found.ino()));
-    let is_restorer = |tid| restorer.is_some() && fs::metadata(format!("/proc/{tid}/exe")).ok().map(|it| (it.dev(), it.ino())) == restorer;
     let has_network = setup.network.is_some();
     // Holds at most one call of each thread.
     let (queue, queued) = mpsc::channel::<Held>();
     let (signals, queued_signals) = mpsc::channel::<Held>();
-    let notifier = &std::sync::OnceLock::new();
+    let notifier = &std::sync::OnceLock::<Notifier>::new();
     std::thread::scope(|scope| {
         // A decision may wait for home. Meanwhile further calls must be read, because signals can interrupt them until then. This thread starts
         // now, while new threads get numbers that the guest does not need.
@@ -186,7 +169,6 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, surrou
             let is_recall = |call: &Held| calls::decide(call.number, &call.arguments, has_network) == Decision::Recall;
             for (call, notifier) in queued.into_iter().filter_map(|call| Some((call, notifier.get()?))) {
                 match site.is_home {
-                    _ if is_restorer(call.tid) => Notifier::run(notifier, &call),
                     _ if is(&call, libc::SYS_arch_prctl) && !is_recall(&call) => {
                         starts.answer(notifier, &call, site.is_home).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
                     }
@@ -243,7 +225,7 @@ fn serve(setup: &Setup, site: Site, socket: &OwnedFd, handover: Handover, surrou
                 Some(Decision::Datagram) if messages::is_one(&call) && messages::contents(&call) == messages::Contents::default() => {
                     notifier.run(&call);
                 }
-                Some(Decision::Signal) if !is_restorer(call.tid) => signals.send(call)?,
+                Some(Decision::Signal) => signals.send(call)?,
                 _ => queue.send(call)?,
             }
         }

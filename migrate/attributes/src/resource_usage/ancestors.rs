@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use mosix_sys::partial::current_call;
 use mosix_sys::procfs::{self, Stat, innermost_pid};
 use rustix::net::sockopt::{Timeout, socket_timeout};

@@ -5,7 +5,7 @@
 
 use std::ops::Add;
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use mosix_sys::procfs::{self, Stat};
 use serde::{Deserialize, Serialize};
 

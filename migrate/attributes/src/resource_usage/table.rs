@@ -6,7 +6,7 @@
 //! | one for each child | its PID, or [`REAPED`]; user and system time in us; its peak; its event counts |
 //! | the last | zeros |
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use serde::{Deserialize, Serialize};
 
 pub(super) const BYTES: usize = 256 * ROW_BYTES;

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Add;
 use std::path::Path;
 
-use mosix_protocol::agent::extension::Usage;
+use mosix_protocol::agent::Usage;
 use mosix_sys::procfs::innermost_pid;
 
 use super::{counted, with_descendants};

@@ -57,7 +57,6 @@ struct Entry {
 
 /// The privileges of one thread.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Credentials {
     /// Its user IDs.
     pub uids: Vec<u32>,

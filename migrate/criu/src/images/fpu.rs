@@ -18,9 +18,6 @@ use super::calls::THREAD_INFO;
 use super::cores::{self, change};
 use super::external::fields;
 
-/// Part of the message of [`FitError::Lacks`], by which other nodes recognize it.
-pub const LACKS: &str = "which this node's CPU lacks";
-
 /// `fpregs` of `thread_info`, and `xsave` of that.
 const FP_REGISTERS: u32 = 3;
 const XSAVE: u32 = 13;
@@ -69,7 +66,7 @@ fn own_mxcsr_mask() -> u32 {
 #[derive(Debug, thiserror::Error)]
 pub enum FitError {
     /// A thread uses registers that the CPU does not have.
-    #[error("thread {thread} uses {what}, {LACKS}: the process can run only on nodes with a CPU like its present one")]
+    #[error("thread {thread} uses {what}, which this node's CPU lacks: the process can run only on nodes with a CPU like its present one")]
     Lacks {
         /// Its number in the images.
         thread: i32,

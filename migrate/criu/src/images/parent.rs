@@ -1,8 +1,7 @@
 //! The parent folder of a skeleton: a constant page map that claims every address, and a store for what is behind it.
 //!
 //! A skeleton says of each page "in the parent". The parent's page map covers the whole address space, and its pages file is sparse with
-//! offset = address: whoever supplies a page writes it there, in any order and as often as it changes. At the source of an unpatched CRIU
-//! the same folder with an empty file serves to make it leave the pages out.
+//! offset = address: whoever supplies a page writes it there, in any order and as often as it changes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,15 +15,6 @@ use super::pagemap::{ADDRESS_SPACE_BYTES, PRESENT, PageMap, Run};
 
 /// Pages of one entry of the parent's page map.
 const PART_PAGES: u64 = 1 << 31;
-
-/// What CRIU finds behind the page map.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Contents {
-    /// Nothing: at the source, where it is never read.
-    None,
-    /// A sparse file of the size of the address space, to be filled: at the destination. Only a tmpfs holds such a file.
-    Store,
-}
 
 /// Whose memory a store is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,27 +35,15 @@ impl Owner {
     }
 }
 
-/// Writes the folder `dir` (which must exist) for the processes `pids`. Returns the store of each, in the same order.
+/// Adds a store to the folder, and returns it: a sparse file of the size of the address space. `number` must be its own.
 ///
 /// # Errors
 /// From the file system, e.g. if it does not hold so large a sparse file.
-pub fn write(dir: &Path, pids: &[i32], contents: Contents) -> Result<Vec<PathBuf>, ImageError> {
-    begin(dir)?;
-    (1..).zip(pids).map(|(number, pid)| add(dir, Owner::Process(*pid), number, contents)).collect()
-}
-
-/// Adds a store to the folder, and returns it. `number` must be its own.
-///
-/// # Errors
-/// As [`write`].
-pub fn add(dir: &Path, owner: Owner, number: u32, contents: Contents) -> Result<PathBuf, ImageError> {
+pub fn add(dir: &Path, owner: Owner, number: u32) -> Result<PathBuf, ImageError> {
     PageMap { pages_id: number, runs: everything() }.write(&dir.join(owner.pagemap()))?;
     let path = dir.join(pages(number));
     let io = |source| ImageError::Io { path: path.clone(), source };
-    let file = File::create(&path).map_err(io)?;
-    if contents == Contents::Store {
-        file.set_len(ADDRESS_SPACE_BYTES).map_err(io)?;
-    }
+    File::create(&path).and_then(|file| file.set_len(ADDRESS_SPACE_BYTES)).map_err(io)?;
     Ok(path)
 }
 
@@ -80,7 +58,7 @@ fn everything() -> Vec<Run> {
     (0..ADDRESS_SPACE_BYTES / part_bytes).map(|part| Run { start: part * part_bytes, pages: PART_PAGES, flags: PRESENT }).collect()
 }
 
-/// Begins the folder, or makes it younger: CRIU takes a process that started after its parent images for another with the same pid.
+/// Begins the folder `dir`, which must exist.
 ///
 /// # Errors
 /// From the file system.
@@ -106,9 +84,8 @@ mod tests {
 
     #[test]
     fn the_page_map_claims_everything() {
-        let dir = tempfile::tempdir().unwrap();
-        let stores = write(dir.path(), &[5, 7], Contents::None).unwrap();
-        assert_eq!(stores, [dir.path().join("pages-1.img"), dir.path().join("pages-2.img")]);
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        assert_eq!(add(dir.path(), Owner::Process(7), 2).unwrap(), dir.path().join("pages-2.img"));
         let map = PageMap::read(&dir.path().join("pagemap-7.img")).unwrap();
         assert_eq!((map.pages_id, map.runs[0].start, map.runs.last().unwrap().end()), (2, 0, ADDRESS_SPACE_BYTES));
         assert!(map.runs.windows(2).all(|pair| pair[0].end() == pair[1].start));

@@ -10,7 +10,6 @@ use super::{ImageError, signals};
 
 /// The state of one thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Position {
     /// The instruction pointer.
     pub instruction: u64,

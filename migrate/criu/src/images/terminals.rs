@@ -82,8 +82,7 @@ struct Pty {
     index: u32,
 }
 
-/// Makes the session of `leader` that of a shell job, which is restored into the caller's session. An unpatched CRIU gives a session leader its terminal only
-/// after it has forked, so its children would have none.
+/// Makes the session of `leader` that of a shell job, which is restored into the caller's session.
 ///
 /// # Errors
 /// `pstree.img` cannot be read or written.

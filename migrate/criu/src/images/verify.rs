@@ -1,6 +1,6 @@
 //! What will come of the regions of a waiting restore, told from the final images before it goes on.
 //!
-//! CRIU (with our patch) does the same checks and fails; asking first keeps a restore that cannot succeed from being started, and says what it
+//! CRIU does the same checks and fails; asking first keeps a restore that cannot succeed from being started, and says what it
 //! will cost: mappings that cannot be moved are copied page by page.
 
 use super::PAGE_BYTES;

@@ -52,9 +52,6 @@ impl Change {
     }
 }
 
-/// Whether the userfaultfd serves an address; `None` while an event is unread.
-pub type Probe<'a> = &'a dyn Fn(u64) -> Option<bool>;
-
 /// Whether a range of bytes lies within one mapping that the userfaultfd serves; `None` while an event is unread.
 pub type Layout<'a> = &'a dyn Fn(Range<u64>) -> Option<bool>;
 
@@ -154,12 +151,6 @@ impl Changes {
             // An mremap(2) that begins during a probe shows only in the next one.
             self.apply(missing, &|range| Some(layout(range.clone())? || layout(range)?));
         }
-    }
-
-    /// As [`Self::settle`], without knowing where one mapping ends and the next begins.
-    #[deprecated = "use `settle`"]
-    pub fn apply_if_complete(&mut self, missing: &mut Missing, probe: Probe<'_>) {
-        self.settle(missing, &|range| probe((range.end - 1) / 4096 * 4096));
     }
 
     fn apply(&mut self, missing: &mut Missing, layout: Layout<'_>) {

@@ -1,15 +1,9 @@
 //! The memory of one process that runs while pages of it are missing.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
-
-use nix::fcntl::{FallocateFlags, fallocate};
 
 use mosix_sys::userfaultfd::{self, Event, Placed};
 
@@ -19,42 +13,9 @@ use super::missing::{Missing, Piece};
 use super::remote::Remote;
 use crate::images::PAGE_BYTES;
 
-/// Copied at once in the background. A fault that comes meanwhile waits for it, about 60 us.
-const FILL_BYTES: usize = 256 << 10;
-
-/// Copied at once for a fault, from the page to the end of the block of this size: programs read on.
-const FAULT_BYTES: u64 = 64 << 10;
-
-/// The file where all pages of a process are.
-#[derive(Debug)]
-pub(super) struct Store {
-    file: File,
-}
-
-impl Store {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::options().read(true).write(true).open(path)? })
-    }
-
-    /// Gives memory back that is not needed any more. A file system that cannot do it keeps it until the file is deleted.
-    fn release(&self, source: u64, length_bytes: u64) {
-        let (Ok(at), Ok(length)) = (i64::try_from(source), i64::try_from(length_bytes)) else { return };
-        let _ = fallocate(&self.file, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, at, length);
-    }
-}
-
-/// Where the missing pages of a process are.
-#[derive(Debug, Clone)]
-pub(super) enum Origin {
-    Store(Arc<Store>),
-    /// On another node, which knows the process, or the ancestor that was restored, by this pid.
-    Remote(i32),
-}
-
 /// What all processes share.
 #[derive(Debug)]
 pub(super) struct Work {
-    buffer: Vec<u8>,
     pub(super) report: Report,
     /// CRIU has said that all is restored: what has no mapping now has gone, and is not just yet to come.
     pub(super) restored: bool,
@@ -64,7 +25,7 @@ pub(super) struct Work {
 
 impl Work {
     pub(super) fn new() -> Self {
-        Self { buffer: Vec::new(), report: Report::default(), restored: false, must_retry: false }
+        Self { report: Report::default(), restored: false, must_retry: false }
     }
 }
 
@@ -80,7 +41,8 @@ enum Step {
 #[derive(Debug)]
 pub(super) struct Memory {
     uffd: OwnedFd,
-    origin: Origin,
+    /// The other node knows the process, or the ancestor that was restored, by this pid.
+    remote_pid: i32,
     missing: Missing,
     changes: Changes,
     /// Addresses of pages that threads wait for, and since when.
@@ -91,8 +53,8 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(uffd: OwnedFd, origin: Origin, missing: Missing, changes: Changes) -> Self {
-        Self { uffd, origin, changes, missing, faults: BTreeMap::new(), cursor: 0, ended: false }
+    pub(super) fn new(uffd: OwnedFd, remote_pid: i32, missing: Missing, changes: Changes) -> Self {
+        Self { uffd, remote_pid, changes, missing, faults: BTreeMap::new(), cursor: 0, ended: false }
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -113,9 +75,8 @@ impl Memory {
         self.ended
     }
 
-    /// See [`Origin::Remote`].
-    pub(super) fn remote_pid(&self) -> Option<i32> {
-        if let Origin::Remote(pid) = self.origin { Some(pid) } else { None }
+    pub(super) fn remote_pid(&self) -> i32 {
+        self.remote_pid
     }
 
     /// What the background copy is to do next.
@@ -141,7 +102,7 @@ impl Memory {
                 Event::Fork(uffd) => {
                     work.report.forks += 1;
                     let (changes, missing) = (self.changes.clone(), self.missing.clone());
-                    children.push(Self { cursor: self.cursor, ..Self::new(uffd, self.origin.clone(), missing, changes) });
+                    children.push(Self { cursor: self.cursor, ..Self::new(uffd, self.remote_pid, missing, changes) });
                 }
                 Event::Moved { from, to, length_bytes } => {
                     self.changes.note(Change::Moved { from: from..from + length_bytes, to }, &mut self.missing);
@@ -157,24 +118,19 @@ impl Memory {
     }
 
     /// Supplies the pages that threads wait for, or asks `remote` for them.
-    pub(super) fn serve_faults(&mut self, work: &mut Work, mut remote: Option<&mut Remote>) -> io::Result<()> {
+    pub(super) fn serve_faults(&mut self, work: &mut Work, remote: &mut Remote) -> io::Result<()> {
         if !self.changes.are_applied() {
             return Ok(());
         }
         for (page, since) in std::mem::take(&mut self.faults) {
-            let step = match (self.missing.at(page), self.remote_pid().zip(remote.as_deref_mut())) {
-                (Some(piece), Some((pid, remote))) => {
-                    if remote.fault(pid, piece) {
+            let step = match self.missing.at(page) {
+                Some(piece) => {
+                    if remote.fault(self.remote_pid, piece) {
                         self.cursor = page;
                     }
                     Step::Later
                 }
-                (Some(piece), None) => {
-                    let block_end = (page - page % FAULT_BYTES).saturating_add(FAULT_BYTES);
-                    self.cursor = page;
-                    self.copy_from_store(Piece { length_bytes: piece.length_bytes.min(block_end - page), ..piece }, work)?
-                }
-                (None, _) => self.place_zeros(page, work)?,
+                None => self.place_zeros(page, work)?,
             };
             match step {
                 Step::Done => work.report.longest_fault = work.report.longest_fault.max(since.elapsed()),
@@ -182,24 +138,6 @@ impl Memory {
             }
         }
         Ok(())
-    }
-
-    /// Copies some of what is missing from the store. Returns whether it could place anything.
-    pub(super) fn fill(&mut self, work: &mut Work) -> io::Result<bool> {
-        let Some(piece) = self.next_missing() else { return Ok(false) };
-        let before = work.report.copied_pages;
-        self.copy_from_store(piece, work)?;
-        let length_bytes = (work.report.copied_pages - before) * PAGE_BYTES;
-        self.cursor = piece.start + length_bytes;
-        // No other process needs these, nor will one that is forked later. A restore that is given up may be tried again.
-        if let Origin::Store(store) = &self.origin
-            && length_bytes > 0
-            && work.restored
-            && Arc::strong_count(store) == 1
-        {
-            store.release(piece.source, length_bytes);
-        }
-        Ok(length_bytes > 0)
     }
 
     /// Places those of the pages `fetched`, whose contents are `bytes`, that the process still misses at the same addresses. Returns false if
@@ -221,22 +159,10 @@ impl Memory {
         Ok(true)
     }
 
-    /// Copies a piece, or as much of its start as fits the buffer and can be placed at once.
-    fn copy_from_store(&mut self, piece: Piece, work: &mut Work) -> io::Result<Step> {
-        let Origin::Store(store) = &self.origin else { return Err(io::Error::other("a process has no source of its pages")) };
-        let mut buffer = std::mem::take(&mut work.buffer);
-        buffer.resize(FILL_BYTES, 0);
-        let bytes = &mut buffer[..piece.length_bytes.min(FILL_BYTES as u64) as usize];
-        store.file.read_exact_at(bytes, piece.source)?;
-        let step = self.place(piece.start, bytes, work);
-        work.buffer = buffer;
-        step
-    }
-
     /// Places as much of the start of `bytes` as can be placed at once.
-    fn place(&mut self, start: u64, bytes: &[u8], work: &mut Work) -> io::Result<Step> {
+    fn place(&mut self, start: u64, bytes: &[u8], work: &mut Work) -> io::Result<()> {
         if !self.changes.are_applied() {
-            return Ok(Step::Later);
+            return Ok(());
         }
         match userfaultfd::copy_into_mapping(self.uffd.as_fd(), start, bytes)? {
             Placed::Bytes(done) => {
@@ -244,7 +170,7 @@ impl Memory {
                 drop(self.missing.take(start, start + done));
             }
             Placed::There => self.settle(start)?,
-            Placed::Changing => return Ok(Self::retry(work)),
+            Placed::Changing => work.must_retry = true,
             Placed::Nowhere if work.restored => {
                 work.report.vanished_pages += 1;
                 self.settle(start)?;
@@ -253,12 +179,7 @@ impl Memory {
             Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), start, PAGE_BYTES)?,
             Placed::Ended => self.end(),
         }
-        Ok(Step::Done)
-    }
-
-    fn retry(work: &mut Work) -> Step {
-        work.must_retry = true;
-        Step::Later
+        Ok(())
     }
 
     /// A page that never was: a hole.
@@ -267,7 +188,10 @@ impl Memory {
             Placed::Bytes(_) => work.report.zero_pages += 1,
             // Another thread asked for it, too; or it is not ours any more.
             Placed::There | Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), page, PAGE_BYTES)?,
-            Placed::Changing => return Ok(Self::retry(work)),
+            Placed::Changing => {
+                work.must_retry = true;
+                return Ok(Step::Later);
+            }
             Placed::Ended => self.end(),
         }
         Ok(Step::Done)

@@ -1,48 +1,18 @@
 //! The pager: supplies pages to restored processes that already run.
 //!
 //! CRIU restores a process without the pages that the page map marks as lazy, and hands its userfaultfd to a server that listens at `lazy-pages.socket`.
-//! This is that server. The pages come from one of two places:
+//! This is that server ([`serve_remote`]). It fetches the pages of a post-copy from another node.
 //!
-//! - A local file ([`serve`]; the store of [`crate::images::parent`]), so that the blackout with an unpatched CRIU does not depend on the size. A page
-//!   that is touched early is there after about 20 us, and the rest follows as fast as memory can be copied.
-//! - Another node ([`serve_remote`]), for a post-copy.
+//! `plan` checks which pages may come later ([`check_deferred`]), `missing` keeps the account of them, `memory` serves one process, `remote` fetches
+//! pages, `socket` speaks with CRIU, `server` is the loop.
 //!
-//! `plan` decides which pages come later ([`mark`]), `missing` keeps the account of them, `memory` serves one process, `remote` fetches pages, `socket`
-//! speaks with CRIU, `server` is the loop.
-//!
-//! # Use with a store
-//!
-//! At the source: [`crate::kerndat::prepare_plain`] once, [`crate::images::parent::write`] with `Contents::None`, and a dump with
-//! [`crate::Skeleton::Plain`]. The pages travel as for a patched CRIU, but every one of them into the store.
-//!
-//! At the destination, when the images and all pages are here, for each process:
-//! ```ignore
-//! let mut map = PageMap::read(&pagemap)?;             // and merge(), and a check that nothing is missing
-//! let runs = lazy::mark(&mut map, &mm, lazy::BIG_PAGES);
-//! map.write(&pagemap)?;
-//! processes.push(LazyProcess { pid, store, runs });
-//! ```
-//! Then, where the restore is started:
-//! ```ignore
-//! let filling = lazy::serve(&images_dir, processes, limit, Some(keep))?;
-//! let options = RestoreOptions { lazy_pages: true, ..RestoreOptions::default() };
-//! criu.restore(&request, &options, deadline, on_stage)?;   // at PostRestore: filling.begin(); on error: drop(filling)
-//! match filling.join() {                                        // the guest runs meanwhile
-//!     Ok(report) => {}                                          // all is in; the store can go
-//!     Err(unfinished) => { kill_the_guest(); unfinished.close() } // in this order
-//! }
-//! ```
-//! An unpatched CRIU probes the kernel at each start (35-50 ms of the blackout) unless it finds its cache: the restore should be started in a mount namespace
-//! where `/run` is a tmpfs in which `criu check` has been run before.
-//!
-//! While pages are missing the process must not be dumped again, and the store must not be changed: parts of it are given back as they are used.
+//! While pages are missing the process must not be dumped again.
 //!
 //! # What must not happen
 //!
 //! When the last copy of a userfaultfd is closed the kernel gives the process zeros for what is missing, without a word. So a server that fails keeps
-//! the descriptors ([`Unfinished`]) until its caller has killed the guest. And it should run in a process with which the guest dies: the init of the
-//! guest's pid namespace. Even that is not enough: a process that is killed closes its descriptors a moment before the kernel ends the rest of its
-//! namespace. So another process of that namespace, which does nothing else, should have copies ([`Keep`]).
+//! the descriptors ([`Unfinished`]) until its caller has killed the guest. The server's own process may be killed, too. So another process,
+//! which does nothing else, has copies ([`Keep`]).
 //!
 //! # Events
 //!
@@ -65,19 +35,17 @@ mod server;
 mod socket;
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io;
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use changes::Changes;
-use memory::{Origin, Store};
 use missing::{Missing, Piece};
-pub use plan::{BIG_PAGES, check_deferred, mark};
+pub use plan::check_deferred;
 use remote::Remote;
 pub use remote::{MAX_REQUEST_BYTES, PageSource, Request};
 use server::{Expected, Loop};
@@ -86,17 +54,6 @@ use crate::images::file::{Image, Kind};
 use crate::images::messages::{Mm, Vma};
 use crate::images::pagemap::Run;
 use crate::images::{PAGE_BYTES, verify};
-
-/// A process with pages that come later. Processes of the images without such pages must be told of, too, with no runs.
-#[derive(Debug, Clone)]
-pub struct LazyProcess {
-    /// Pid in the images.
-    pub pid: i32,
-    /// File with its pages, at offset = address.
-    pub store: PathBuf,
-    /// From [`mark`].
-    pub runs: Vec<Run>,
-}
 
 /// Puts a copy of a process's userfaultfd where it outlives this process, before the first page of that process is supplied. While there is a copy,
 /// threads that need pages after the server's end wait for ever instead of reading zeros; so the copies are to be closed when the server has done its work.
@@ -168,11 +125,6 @@ impl Unfinished {
         self.may_have_run
     }
 
-    /// How many processes may run that miss pages; none if the restore had not come to its end.
-    pub fn processes(&self) -> usize {
-        self.descriptors.len()
-    }
-
     /// Closes the descriptors. Kill the processes first.
     pub fn close(self) {
         drop(ManuallyDrop::into_inner(self.descriptors));
@@ -190,26 +142,14 @@ impl fmt::Display for Unfinished {
 #[derive(Debug)]
 pub struct Filling {
     thread: JoinHandle<Result<Report, Box<Unfinished>>>,
-    /// Our word to begin; its end means that we give up.
-    order: UnixStream,
+    /// The server gives up when this is closed.
+    _caller: UnixStream,
 }
 
-/// Listens in the folder of the images, and serves the restore that is going to be started from it. `limit` is for the time until everything is
-/// restored, and includes what the caller's [`crate::Stage::PostRestore`] takes. The folder must be accessible for the caller and CRIU only. `keep` gets
-/// each userfaultfd; if it fails for one that CRIU sends, so does the server.
-///
-/// # Errors
-/// A store or the socket cannot be opened.
-pub fn serve(images_dir: &Path, processes: Vec<LazyProcess>, limit: Duration, keep: Option<Keep>) -> Result<Filling, LazyError> {
-    let mut expected = Expected::new();
-    for process in processes {
-        let origin = Origin::Store(Arc::new(Store::open(&process.store)?));
-        expected.insert(process.pid, initial_state(images_dir, process.pid, origin, &process.runs));
-    }
-    start(images_dir, expected, limit, keep, None)
-}
-
-/// As [`serve`], with pages from `source`. `processes` are all those of the images, each with its lazy runs.
+/// Listens in the folder of the images, and serves the restore that is going to be started from it, with pages from `source`. `processes` are all
+/// those of the images, each with its lazy runs. `limit` is for the time until everything is restored, and includes what the caller's
+/// [`crate::Stage::PostRestore`] takes. The folder must be accessible for the caller and CRIU only. `keep` gets each userfaultfd; if it fails for one
+/// that CRIU sends, so does the server.
 ///
 /// # Errors
 /// The socket cannot be opened.
@@ -220,28 +160,10 @@ pub fn serve_remote(
     limit: Duration,
     keep: Keep,
 ) -> Result<Filling, LazyError> {
-    let expected = processes.iter().map(|(pid, runs)| (*pid, initial_state(images_dir, *pid, Origin::Remote(*pid), runs))).collect();
-    start(images_dir, expected, limit, Some(keep), Some(Remote::new(source)))
-}
-
-fn initial_state(images_dir: &Path, pid: i32, origin: Origin, runs: &[Run]) -> (Origin, Missing, Changes) {
-    let (mut missing, mut changes) = (Missing::default(), Changes::default());
-    runs.iter().for_each(|run| missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start }));
-    // A zombie has no such image, and CRIU reports one that is damaged.
-    let mm: Mm = Image::open(&images_dir.join(format!("mm-{pid}.img")), Kind::Mm).and_then(|image| image.only()).unwrap_or_default();
-    // The patched CRIU of a post-copy registers only the mappings that miss pages.
-    let is_registered = |vma: &&Vma| match origin {
-        Origin::Store(_) => plan::can_come_later(vma),
-        Origin::Remote(_) => missing.first_within(vma.start, vma.end).is_some(),
-    };
-    verify::mappings(&mm).filter(is_registered).for_each(|vma| changes.add_mapping(vma.start..vma.end));
-    (origin, missing, changes)
-}
-
-fn start(images_dir: &Path, expected: Expected, limit: Duration, keep: Option<Keep>, remote: Option<Remote>) -> Result<Filling, LazyError> {
+    let expected: Expected = processes.iter().map(|(pid, runs)| (*pid, initial_state(images_dir, *pid, runs))).collect();
     let listener = socket::listen(images_dir)?;
     let (ours, theirs) = UnixStream::pair()?;
-    let mut work = Loop::new(listener, theirs, expected, limit, keep, remote);
+    let mut work = Loop::new(listener, theirs, expected, limit, keep, Remote::new(source));
     let run = move || match work.run() {
         Ok(report) => Ok(report),
         Err(error) => {
@@ -250,31 +172,21 @@ fn start(images_dir: &Path, expected: Expected, limit: Duration, keep: Option<Ke
             Err(Box::new(Unfinished { error, descriptors: ManuallyDrop::new(descriptors.unwrap_or_default()), may_have_run }))
         }
     };
-    Ok(Filling { thread: std::thread::Builder::new().name("lazy-pages".into()).spawn(run)?, order: ours })
+    Ok(Filling { thread: std::thread::Builder::new().name("lazy-pages".into()).spawn(run)?, _caller: ours })
 }
 
-/// Readable once the server has ended, well or not.
-impl AsFd for Filling {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.order.as_fd()
-    }
+fn initial_state(images_dir: &Path, pid: i32, runs: &[Run]) -> (Missing, Changes) {
+    let (mut missing, mut changes) = (Missing::default(), Changes::default());
+    runs.iter().for_each(|run| missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start }));
+    // A zombie has no such image, and CRIU reports one that is damaged.
+    let mm: Mm = Image::open(&images_dir.join(format!("mm-{pid}.img")), Kind::Mm).and_then(|image| image.only()).unwrap_or_default();
+    // CRIU registers only the mappings that miss pages.
+    let is_registered = |vma: &&Vma| missing.first_within(vma.start, vma.end).is_some();
+    verify::mappings(&mm).filter(is_registered).for_each(|vma| changes.add_mapping(vma.start..vma.end));
+    (missing, changes)
 }
 
 impl Filling {
-    /// All mappings exist: fills them from now on instead of from the moment when the restore is finished. To be called at
-    /// [`crate::Stage::PostRestore`], when the wait for the decision to go on begins.
-    ///
-    /// # Errors
-    /// The server has ended; [`Self::join`] tells why.
-    pub fn begin(&self) -> io::Result<()> {
-        (&self.order).write_all(&[1])
-    }
-
-    /// Whether it has ended, well or not.
-    pub fn is_finished(&self) -> bool {
-        self.thread.is_finished()
-    }
-
     /// Waits until everything is in.
     ///
     /// # Errors

@@ -72,7 +72,7 @@ impl Remote {
             let key = (request.pid, request.start);
             let Some(&piece) = self.open.get(&key) else { continue };
             let mut is_placed = true;
-            for memory in memories.iter_mut().filter(|memory| memory.remote_pid() == Some(request.pid)) {
+            for memory in memories.iter_mut().filter(|memory| memory.remote_pid() == request.pid) {
                 is_placed &= memory.accept(piece, &bytes, work)?;
             }
             if is_placed {
@@ -101,7 +101,7 @@ impl Remote {
 
     /// Returns false if all that the process misses is under way.
     fn prefetch_for(&mut self, memory: &mut Memory) -> bool {
-        let Some(pid) = memory.remote_pid() else { return false };
+        let pid = memory.remote_pid();
         for _ in 0..=self.open.len() {
             let Some(piece) = memory.next_missing() else { return false };
             if let Some(length_bytes) = self.ask(pid, piece, false) {

@@ -1,7 +1,7 @@
 //! The server's loop: CRIU's words, the processes' events, faults, and the rest in the background.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
@@ -10,14 +10,14 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::changes::Changes;
-use super::memory::{Memory, Origin, Work};
+use super::memory::{Memory, Work};
 use super::missing::Missing;
 use super::remote::Remote;
 use super::socket::{self, Word};
 use super::{Keep, LazyError, Report};
 
 /// What is known of a process before its task appears.
-pub(super) type Expected = HashMap<i32, (Origin, Missing, Changes)>;
+pub(super) type Expected = HashMap<i32, (Missing, Changes)>;
 
 /// Pause before pages are placed again that the kernel has refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -25,21 +25,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(1);
 pub(super) struct Loop {
     listener: UnixListener,
     criu: Option<UnixStream>,
-    /// A byte of it is the word to begin; at its end the caller has given up.
+    /// Readable when the caller has given up.
     caller: UnixStream,
     expected: Expected,
     memories: Vec<Memory>,
-    /// Whose turn it is in the background.
-    turn: usize,
     finished: Option<Instant>,
     deadline: Instant,
     limit: Duration,
     work: Work,
-    /// The caller has said that all mappings exist.
-    begun: bool,
-    keep: Option<Keep>,
-    /// Set if the pages are on another node.
-    remote: Option<Remote>,
+    keep: Keep,
+    remote: Remote,
 }
 
 /// Who has something to say.
@@ -50,26 +45,17 @@ struct Ready {
 }
 
 impl Loop {
-    pub(super) fn new(
-        listener: UnixListener,
-        caller: UnixStream,
-        expected: Expected,
-        limit: Duration,
-        keep: Option<Keep>,
-        remote: Option<Remote>,
-    ) -> Self {
+    pub(super) fn new(listener: UnixListener, caller: UnixStream, expected: Expected, limit: Duration, keep: Keep, remote: Remote) -> Self {
         Self {
             listener,
             criu: None,
             caller,
             expected,
             memories: Vec::new(),
-            turn: 0,
             finished: None,
             deadline: Instant::now() + limit,
             limit,
             work: Work::new(),
-            begun: false,
             keep,
             remote,
         }
@@ -80,10 +66,7 @@ impl Loop {
         loop {
             let ready = self.wait()?;
             if ready.caller {
-                self.begun = match (&self.caller).read(&mut [0])? {
-                    0 => return Err(LazyError::Cancelled),
-                    _ => true,
-                };
+                return Err(LazyError::Cancelled);
             }
             if ready.listener && self.finished.is_none() {
                 self.criu = Some(socket::accept(&self.listener)?);
@@ -97,10 +80,7 @@ impl Loop {
                 if self.memories.iter().all(Memory::is_complete) {
                     return Ok(Report { filled_in: finished.elapsed(), ..self.work.report });
                 }
-                self.fill()?;
-            } else if self.begun {
-                // What cannot be placed now has time until the restore is finished.
-                self.begun = self.fill()?;
+                self.remote.prefetch(&mut self.memories);
             }
         }
     }
@@ -126,17 +106,17 @@ impl Loop {
         if left.is_zero() && self.finished.is_none() {
             return Err(LazyError::Deadline(self.limit));
         }
-        let timeout = match self.remote {
-            // A store always has something to do in the background.
-            None if self.finished.is_some() || self.begun => Duration::ZERO,
-            _ if self.work.must_retry => RETRY_PAUSE,
-            _ if self.finished.is_some() => Duration::MAX,
-            _ => left,
+        let timeout = if self.work.must_retry {
+            RETRY_PAUSE
+        } else if self.finished.is_some() {
+            Duration::MAX
+        } else {
+            left
         };
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
         let criu = self.criu.as_ref().map_or(self.listener.as_fd(), AsFd::as_fd);
         let caller = self.finished.is_none().then(|| self.caller.as_fd());
-        let others = self.remote.iter().map(AsFd::as_fd).chain(self.memories.iter().map(Memory::descriptor));
+        let others = std::iter::once(self.remote.as_fd()).chain(self.memories.iter().map(Memory::descriptor));
         let mut fds: Vec<PollFd<'_>> =
             [criu].into_iter().chain(caller).chain(others).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut fds, timeout) {
@@ -151,13 +131,13 @@ impl Loop {
         let Some(criu) = &self.criu else { return Ok(()) };
         match socket::read(criu)? {
             Word::Task(pid, uffd) => {
-                keep(&mut self.keep, &uffd)?;
-                let (origin, missing, changes) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
-                self.memories.push(Memory::new(uffd, origin, missing, changes));
+                (self.keep)(uffd.as_fd())?;
+                let (missing, changes) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
+                self.memories.push(Memory::new(uffd, pid, missing, changes));
             }
             Word::Zombie => {}
             Word::Finished => {
-                let missed = self.expected.iter().find(|(_, (_, missing, _))| !missing.is_empty());
+                let missed = self.expected.iter().find(|(_, (missing, _))| !missing.is_empty());
                 if let Some((pid, _)) = missed {
                     return Err(LazyError::Absent(*pid));
                 }
@@ -178,11 +158,9 @@ impl Loop {
         // After an error, too: their descriptors must not be closed.
         self.memories.append(&mut children);
         read?;
-        if let Some(remote) = &mut self.remote {
-            remote.place_answers(&mut self.memories, &mut self.work)?;
-        }
+        self.remote.place_answers(&mut self.memories, &mut self.work)?;
         for memory in &mut self.memories {
-            memory.serve_faults(&mut self.work, self.remote.as_mut())?;
+            memory.serve_faults(&mut self.work, &mut self.remote)?;
         }
         Ok(())
     }
@@ -193,32 +171,9 @@ impl Loop {
             memory.read_events(&mut self.work, children)?;
             for child in children.iter().skip(known) {
                 // Who cannot take it has no copy of the parent's any more either.
-                let _ = keep(&mut self.keep, &child.descriptor());
+                let _ = (self.keep)(child.descriptor());
             }
         }
         Ok(())
     }
-
-    /// Copies some pages of the next process that can take them. Returns whether any could be placed.
-    fn fill(&mut self) -> Result<bool, LazyError> {
-        if let Some(remote) = &mut self.remote {
-            remote.prefetch(&mut self.memories);
-            return Ok(true);
-        }
-        let mut placed = false;
-        for _ in 0..self.memories.len() {
-            self.turn = self.turn.wrapping_add(1) % self.memories.len();
-            if let Some(memory) = self.memories.get_mut(self.turn) {
-                placed = memory.fill(&mut self.work)?;
-            }
-            if placed {
-                break;
-            }
-        }
-        Ok(placed)
-    }
-}
-
-fn keep(keep: &mut Option<Keep>, descriptor: &impl AsFd) -> io::Result<()> {
-    keep.as_mut().map_or(Ok(()), |keep| keep(descriptor.as_fd()))
 }

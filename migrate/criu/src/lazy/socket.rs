@@ -4,15 +4,14 @@
 //! no descriptor. A last word says that all tasks are restored; then CRIU lets them run. Source: `criu/uffd.c` of CRIU 4.2.1.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
 use mosix_sys::fd_table;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::RecvFlags;
 
 /// CRIU's name for the socket, in its working folder, which is that of the images.
 const NAME: &str = "lazy-pages.socket";
@@ -86,13 +85,8 @@ fn malformed(what: &str) -> io::Error {
 
 /// Receives bytes, and one descriptor at most. A connection that was broken off has ended, too.
 fn receive(stream: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = match recvmsg(stream, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC) {
-        Err(rustix::io::Errno::CONNRESET) => return Ok((0, None)),
-        result => result?,
-    };
-    let descriptor =
-        control.drain().find_map(|message| if let RecvAncillaryMessage::ScmRights(mut all) = message { all.next() } else { None });
-    Ok((received.bytes, descriptor))
+    match mosix_sys::descriptors::receive_message(std::os::fd::AsFd::as_fd(stream), buffer, RecvFlags::empty()) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok((0, None)),
+        result => result.map(|mut received| (received.bytes, received.descriptors.pop())),
+    }
 }

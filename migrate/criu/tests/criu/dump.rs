@@ -15,7 +15,7 @@ use mosix_criu::{Criu, DumpOptions, DumpRequest};
 
 #[test]
 fn configuration_files_are_not_read() {
-    let Some(criu) = bed::criu("criu") else { return };
+    let Some(criu) = bed::patched() else { return };
     let home = tempfile::tempdir().unwrap();
     fs::create_dir(home.path().join(".criu")).unwrap();
     fs::write(home.path().join(".criu/default.conf"), "no-such-option\n").unwrap();
@@ -26,7 +26,8 @@ fn configuration_files_are_not_read() {
     let criu = Criu::at(program);
     criu.version().unwrap();
     criu.check().unwrap();
-    criu.kernel_features(DEADLINE).unwrap();
+    // A worker gets as far as the veto.
+    expect_whole_write(&criu, "", |moment| moment == Moment::Stopped, "vetoed");
 }
 
 /// Dumps a process that waits in a long write, expects an error with `words`, and then the whole write.
@@ -57,7 +58,7 @@ fn expect_whole_write(criu: &Criu, prelude: &str, veto: fn(Moment) -> bool, word
 
 #[test]
 fn a_veto_shortens_no_write() {
-    let Some(criu) = bed::criu("criu") else { return };
+    let Some(criu) = bed::patched() else { return };
     expect_whole_write(&criu, "", |moment| moment == Moment::Stopped, "vetoed");
     expect_whole_write(&criu, "", |moment| matches!(moment, Moment::Held { .. }), "vetoed");
 }
@@ -65,9 +66,6 @@ fn a_veto_shortens_no_write() {
 #[test]
 fn a_failure_of_criu_shortens_no_write() {
     let Some(criu) = bed::patched() else { return };
-    if !criu.features().unwrap().patches.iter().any(|patch| patch == "mosix-failed") {
-        return println!("skipped: CRIU lacks the patch mosix-failed");
-    }
     // CRIU cannot dump a userfaultfd.
     expect_whole_write(&criu, "syscall(323, 1) > 0 or die;", |_| false, "CRIU could not dump");
 }

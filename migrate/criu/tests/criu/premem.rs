@@ -1,4 +1,4 @@
-//! Skeleton dump and waiting restore with a patched CRIU: every page arrives, aborts leave nothing and the original runs on.
+//! Skeleton dump and waiting restore: every page arrives, aborts leave nothing and the original runs on.
 //!
 //! Needs root and a CRIU with our patches (`MOSIX_CRIU`, `.tools/bin/criu`); says `skipped: why` otherwise. `MOSIX_CRIU_MEASURE=MIB,RUNS` prints times.
 
@@ -43,7 +43,10 @@ impl<'a> Move<'a> {
     /// With regions for some of the processes only. A child without any inherits what it has in common with its parent.
     fn prepare_with(criu: &'a Criu, subject: &'a mut Subject, pids: &[i32]) -> Self {
         let images = subject.folder("images");
-        let stores = parent::write(&subject.folder("parent"), &subject.pids(), parent::Contents::Store).unwrap();
+        let parent_dir = subject.folder("parent");
+        parent::begin(&parent_dir).unwrap();
+        let add_store = |(number, pid): (u32, i32)| parent::add(&parent_dir, parent::Owner::Process(pid), number).unwrap();
+        let stores = (1..).zip(subject.pids()).map(add_store).collect();
         let kerndat = subject.dir.path().join("kerndat");
         mosix_criu::kerndat::prepare(criu, &kerndat).unwrap();
         let request = RestoreRequest { images_dir: &images, inherit: &[], terminal: None, shell_job: false };
@@ -63,7 +66,7 @@ impl<'a> Move<'a> {
     fn dump(&self, veto: Option<Stage>) -> Result<Duration, mosix_criu::CriuError> {
         let (smaps_dir, trust) = (self.subject.folder("smaps"), self.subject.dir.path().join("trust"));
         let options = DumpOptions {
-            skeleton: Some(Skeleton::Patched { shared: true }),
+            skeleton: Some(Skeleton::All),
             trust: Some(&trust),
             smaps: Some(&smaps_dir),
             kerndat: Some(&self.kerndat),
@@ -72,7 +75,7 @@ impl<'a> Move<'a> {
         };
         let request = DumpRequest { pid: self.subject.pid, images_dir: &self.images, external: &[], shell_job: false };
         let (mut frozen_at, mut frozen) = (Instant::now(), Duration::ZERO);
-        self.criu.dump_with(&request, &options, DEADLINE, &mut |stage| {
+        self.criu.dump(&request, &options, DEADLINE, &mut |stage| {
             match stage {
                 Stage::PreDump => {
                     for pid in self.subject.pids() {
@@ -189,9 +192,6 @@ fn a_tree_arrives() {
 #[test]
 fn a_child_inherits_what_it_shares_with_its_parent() {
     let Some(criu) = patched() else { return };
-    if !criu.features().unwrap().patches.iter().any(|patch| patch == "mosix-cow") {
-        return println!("skipped: {} was built without the patch for this", criu.path().display());
-    }
     nix::sys::prctl::set_child_subreaper(true).unwrap();
     let mut subject = Subject::start(16, true);
     let root = subject.pid;

@@ -139,8 +139,8 @@ pub fn decide(number: u32, arguments: &[u64; 6], has_network: bool) -> Decision 
 #[must_use]
 pub fn is_for_good(number: u32, arguments: &[u64; 6]) -> bool {
     match i64::from(number) {
-        // Older kernels do not show that an eventfd is a semaphore. Programs that inherit a filter are not patched.
-        libc::SYS_eventfd2 | libc::SYS_seccomp => true,
+        // Programs that inherit a filter are not patched.
+        libc::SYS_seccomp => true,
         libc::SYS_prctl => arguments[0] as i32 == libc::PR_SET_SECCOMP,
         _ => find(number).is_some_and(|call| call.class == Class::RecallForGood),
     }
@@ -184,9 +184,9 @@ mod tests {
     #[test]
     fn calls_that_leave_hidden_state_are_recalls_for_good() {
         let for_good = |(number, first): (i64, i32)| is_for_good(number as u32, &[first as u64; 6]);
-        let lasting = [(libc::SYS_semget, 0), (libc::SYS_eventfd2, 1), (libc::SYS_seccomp, 1), (libc::SYS_prctl, libc::PR_SET_SECCOMP)];
-        assert_eq!(lasting.map(for_good), [true; 4]);
-        assert_eq!([(libc::SYS_shmget, 0), (libc::SYS_prctl, libc::PR_GET_SECCOMP)].map(for_good), [false; 2]);
+        let lasting = [(libc::SYS_semget, 0), (libc::SYS_seccomp, 1), (libc::SYS_prctl, libc::PR_SET_SECCOMP)];
+        assert_eq!(lasting.map(for_good), [true; 3]);
+        assert_eq!([(libc::SYS_shmget, 0), (libc::SYS_eventfd2, 1), (libc::SYS_prctl, libc::PR_GET_SECCOMP)].map(for_good), [false; 3]);
     }
 
     #[test]

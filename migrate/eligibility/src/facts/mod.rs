@@ -366,8 +366,8 @@ fn own_facts(proc: &Proc, facts: &mut Facts) -> Result<(), FactsError> {
     facts.cmdline = parse::cmdline(&proc.bytes("cmdline")?);
     facts.exe = proc.checked_link("exe")?;
     facts.foreign = program::is_foreign(Path::new(&proc.path("exe")));
-    // Older kernels have one place for all security modules; without any it cannot be read.
-    let label = ["attr/apparmor/current", "attr/current"].into_iter().find_map(|name| proc.text(name).ok());
+    // It cannot be read without AppArmor.
+    let label = proc.text("attr/apparmor/current").ok();
     facts.confined_by = label.as_deref().and_then(parse::enforced_profile).map(str::to_owned);
     facts.cwd = proc.checked_link("cwd")?;
     facts.root = proc.link("root")?;

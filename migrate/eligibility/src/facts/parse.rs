@@ -171,7 +171,7 @@ pub(super) fn fdinfo(text: &str) -> Option<Fd> {
     })
 }
 
-/// CRIU makes a plain one again, with a count of at most 32 bits. Older kernels do not tell of the mode.
+/// CRIU makes a plain one again, with a count of at most 32 bits.
 fn odd_eventfd(text: &str) -> Option<&'static str> {
     let is_semaphore = field(text, "eventfd-semaphore") == Some("1");
     match hex(text, "eventfd-count") {

@@ -98,7 +98,7 @@ fn look_at(
     if wanted.is_empty() {
         return Ok(());
     }
-    // The size is the number of descriptors. It is 0 before Linux 6.2, and if only a later thread has any, as in a session's shim.
+    // The size is the number of descriptors. It is 0 if only a later thread has any, as in a session's shim.
     let count = std::fs::metadata(format!("/proc/{other}/fd")).map_or(0, |directory| directory.len());
     if !(1..MANY_DESCRIPTORS).contains(&count) && is_ignored(other) {
         return Ok(());

@@ -15,7 +15,6 @@ const HARMLESS: [&str; 7] =
 
 /// What the rules of nftables and iptables can do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PacketFilter {
     /// They can drop packets for local sockets.
     pub drops_incoming: bool,

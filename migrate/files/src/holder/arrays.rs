@@ -113,10 +113,9 @@ impl Arrays {
 pub(super) fn may_reveal_store(what: &What) -> bool {
     match what {
         What::Await { .. } | What::AwaitChange { .. } | What::Check => false,
-        What::Tree(_, call) => !matches!(
-            **call,
-            Call::Await(_) | Call::Check(_) | Call::Close(_) | Call::CloseUncached(_) | Call::Store { .. } | Call::StoreAll(_)
-        ),
+        What::Tree(_, call) => {
+            !matches!(**call, Call::Await(_) | Call::Check(_) | Call::Close(_) | Call::CloseUncached(_) | Call::StoreAll(_))
+        }
         What::Memory(call) => matches!(**call, MemoryCall::Exchange(_)),
         _ => true,
     }

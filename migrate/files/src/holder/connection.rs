@@ -16,11 +16,11 @@ use serde::Serialize;
 
 use super::arrays::{Arrays, may_reveal_store};
 use super::room::Rooms;
-use crate::environment::{JobId, Reply, STREAM, Step};
+use crate::environment::{JobId, Reply, Step};
 use crate::home::shared_descriptors::calls::execute;
 use crate::lock;
-use crate::protocol::{Answer, Done, NEXT_JOB, NO_FILE, What, receive, send};
-use crate::trees::protocol::{ABILITIES, Call, ECHOES, Outcome, PUSHED, User, Value};
+use crate::protocol::{Answer, Done, NO_FILE, What, receive, send};
+use crate::trees::protocol::{Call, PUSHED};
 
 /// How often a thread that waits is looked at: it may have got a signal, or be about to be dumped.
 const LOOK: Duration = Duration::from_millis(10);
@@ -61,7 +61,6 @@ pub(crate) struct Home {
     job: u64,
     open: Open,
     next: Arc<AtomicU64>,
-    abilities: OnceLock<u64>,
     own: Mutex<BTreeMap<u16, Own>>,
     /// Waits that a signal has interrupted, by file and events; at most as many as threads have waited at once. Home keeps only so many requests
     /// open, so the next wait continues one of these.
@@ -89,7 +88,7 @@ impl Home {
 
     /// The same for an environment. `on_mark` gets each [`Reply::Mark`], and must not block.
     pub(crate) fn of_environment(mut stream: UnixStream, on_mark: impl Fn(JobId, u64) + Send + 'static) -> io::Result<Self> {
-        send(&mut stream, &Question { id: 0, file: STREAM, what: &What::Poll })?;
+        send(&mut stream, &Question { id: 0, file: NO_FILE, what: &What::Environment })?;
         let next_answer = move |replies: &mut BufReader<UnixStream>| {
             loop {
                 match receive(replies)? {
@@ -98,9 +97,7 @@ impl Home {
                 }
             }
         };
-        let home = Self { member: Some(JobId::NONE), ..Self::start(stream, BTreeMap::new(), next_answer)? };
-        home.assume_abilities();
-        Ok(home)
+        Ok(Self { member: Some(JobId::NONE), ..Self::start(stream, BTreeMap::new(), next_answer)? })
     }
 
     fn start(
@@ -128,7 +125,6 @@ impl Home {
             open,
             next: Arc::default(),
             own: Mutex::new(own),
-            abilities: OnceLock::new(),
             interrupted: Mutex::default(),
             rooms: Rooms::default(),
             arrays: Arc::default(),
@@ -141,7 +137,7 @@ impl Home {
     pub(crate) fn for_next_job(&self) -> Self {
         lock(&self.stream).1 = self.job + 1;
         let next = Self { job: self.job + 1, ..self.on_same_stream() };
-        next.ask_then(NEXT_JOB, &What::Poll, drop);
+        next.ask_then(NO_FILE, &What::NextJob, drop);
         next
     }
 
@@ -158,18 +154,12 @@ impl Home {
             open: self.open.clone(),
             next: self.next.clone(),
             own: Mutex::default(),
-            abilities: self.abilities.clone(),
             interrupted: Mutex::default(),
             rooms: Rooms::default(),
             arrays: Arc::default(),
             on_push: self.on_push.clone(),
             before_change: self.before_change.clone(),
         }
-    }
-
-    /// Home serves environments, and so has all earlier abilities.
-    pub(crate) fn assume_abilities(&self) {
-        let _ = self.abilities.set(ABILITIES);
     }
 
     /// Home's own file, if it is at hand.
@@ -256,18 +246,9 @@ impl Home {
         self.begin(file, what).recv().unwrap_or_else(|_| forever())
     }
 
-    /// Whether home has this one of its [`ABILITIES`](crate::trees::protocol::ABILITIES). The first call waits for home.
-    pub(crate) fn can(&self, ability: u64) -> bool {
-        let ask = || match self.ask(NO_FILE, &What::Tree(User { uid: 0, gid: 0 }, Box::new(Call::Root(Vec::new())))) {
-            Ok(Done::Tree(Outcome { result: Ok(Value::Count(abilities)), .. })) => abilities,
-            _ => 0,
-        };
-        *self.abilities.get_or_init(ask) >= ability
-    }
-
     /// Blocks until home has what the guest has written to its pipes and its terminal. `caller` is the thread that is about to change a file or a lock.
     pub(crate) fn await_output(&self, caller: Option<u32>) {
-        if let Some(callback) = self.before_change.as_ref().filter(|_| self.can(ECHOES)) {
+        if let Some(callback) = &self.before_change {
             callback(caller.map(u32::cast_signed));
         }
     }
@@ -346,9 +327,10 @@ mod tests {
         let first = Home::new(ours, BTreeMap::new()).unwrap();
         let second = first.for_next_job();
         assert_eq!(first.ask(3, &What::Close), Err(libc::EBADF));
-        first.ask_then(NO_FILE, &What::Poll, drop);
+        first.ask_then(NO_FILE, &What::Check, drop);
         second.ask_then(3, &What::Close, drop);
-        assert_eq!([(); 3].map(|()| receive::<crate::Ask>(&mut theirs).unwrap().file), [NEXT_JOB, NO_FILE, 3]);
+        let sent = [(); 3].map(|()| receive::<Ask>(&mut theirs).unwrap()).map(|ask| (ask.file, ask.what));
+        assert_eq!(sent, [(NO_FILE, What::NextJob), (NO_FILE, What::Check), (3, What::Close)]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(crate) struct Callbacks {
     pub(crate) before_write: Option<BeforeWrite>,
 }
 
-/// Callbacks for [`Server::run_with_hooks`](crate::Server::run_with_hooks).
+/// Callbacks for [`Server::run`](crate::Server::run).
 #[derive(Clone, Default)]
 pub struct Hooks {
     pub(super) callbacks: Callbacks,
@@ -70,26 +70,19 @@ impl Hooks {
         self
     }
 
-    /// Passes thread and data of each write(2) in a served tree to `callback`, if home [echoes](crate::trees::protocol::ECHOES). The write waits for it.
+    /// Passes thread and data of each write(2) in a served tree to `callback`. The write waits for it.
     #[must_use]
     pub fn before_write(mut self, callback: impl Fn(i32, &[u8]) + Send + Sync + 'static) -> Self {
         self.callbacks.before_write = Some(Arc::new(callback));
         self
     }
 
-    /// Calls `callback` before each change of a file or a lock, if home [echoes](crate::trees::protocol::ECHOES). It gets the calling thread, or
-    /// `None` if home has recalled a delegation. The change waits for it.
+    /// Calls `callback` before each change of a file or a lock. It gets the calling thread, or `None` if home has recalled a delegation.
+    /// The change waits for it.
     #[must_use]
     pub fn before_change(mut self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
         self.before_change = Some(Arc::new(callback));
         self
-    }
-
-    /// The same as [`Self::before_change`], which includes the release of a lock.
-    #[must_use]
-    #[deprecated = "use `before_change`"]
-    pub fn before_unlock(self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
-        self.before_change(callback)
     }
 
     /// Passes the PID range of each [further job](crate::Orders::begin_job) to `callback`.

@@ -97,10 +97,10 @@ impl Kernel {
         let _ = self.begin(Task::Notify(invalidation(inode, -1))).recv();
     }
 
-    /// Drops names, each of a directory, and continues in the background after `timeout`. If the kernel can just ask again, an open file keeps its
-    /// path when that is the same.
-    pub(crate) fn drop_names(&self, names: &[(u64, &[u8])], asks_again: bool, timeout: Duration) {
-        let begin = |&(directory, name): &(u64, &[u8])| self.begin(Task::Notify(invalidation_of_name(directory, name, asks_again)));
+    /// Drops names, each of a directory, and continues in the background after `timeout`. The kernel just asks again, so an open file keeps its
+    /// path if that is the same.
+    pub(crate) fn drop_names(&self, names: &[(u64, &[u8])], timeout: Duration) {
+        let begin = |&(directory, name): &(u64, &[u8])| self.begin(Task::Notify(invalidation_of_name(directory, name)));
         let ends: Vec<_> = names.iter().map(begin).collect();
         let _ = ends.last().map(|end| end.recv_timeout(timeout));
     }
@@ -141,11 +141,11 @@ fn invalidation(inode: u64, from: i64) -> Vec<u8> {
 }
 
 /// `struct fuse_notify_inval_entry_out` and the name.
-fn invalidation_of_name(folder: u64, name: &[u8], asks_again: bool) -> Vec<u8> {
+fn invalidation_of_name(folder: u64, name: &[u8]) -> Vec<u8> {
     /// FUSE_EXPIRE_ONLY.
     const EXPIRE: u32 = 1;
-    let (length, flags) = (u32::try_from(name.len()).unwrap_or(0), if asks_again { EXPIRE } else { 0 });
-    notification(INVALIDATE_NAME, &[&folder.to_ne_bytes()[..], &length.to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]].concat())
+    let length = u32::try_from(name.len()).unwrap_or(0);
+    notification(INVALIDATE_NAME, &[&folder.to_ne_bytes()[..], &length.to_ne_bytes(), &EXPIRE.to_ne_bytes(), name, &[0]].concat())
 }
 
 fn settle_size(place: BorrowedFd<'_>, path: &str, flags: AtFlags) {

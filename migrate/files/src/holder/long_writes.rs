@@ -49,9 +49,9 @@ enum State {
 }
 
 impl LongWrites {
-    /// `is_supported` is called only for a long write, and may wait for home.
-    pub(crate) fn begin<'a>(&self, piece: Piece<'a>, is_supported: impl FnOnce() -> bool) -> Action<'a> {
-        self.begin_with(piece, || whole_data(piece, is_supported))
+    /// `is_direct`: the description has `O_DIRECT`, so its writes stay in pieces.
+    pub(crate) fn begin<'a>(&self, piece: Piece<'a>, is_direct: bool) -> Action<'a> {
+        self.begin_with(piece, || whole_data(piece, is_direct))
     }
 
     fn begin_with<'a>(&self, piece: Piece<'a>, whole_data: impl FnOnce() -> Option<Cow<'a, [u8]>>) -> Action<'a> {
@@ -102,7 +102,7 @@ fn advance(all: &mut HashMap<u64, State>, handle: u64, length: usize) -> u32 {
 }
 
 /// The data of the writer's call; `None` if it cannot be read or sent. Each reason to return only the piece holds for all requests of a call.
-fn whole_data(piece: Piece<'_>, is_supported: impl FnOnce() -> bool) -> Option<Cow<'_, [u8]>> {
+fn whole_data(piece: Piece<'_>, is_direct: bool) -> Option<Cow<'_, [u8]>> {
     if piece.bytes.len() < MIN_EXAMINED_BYTES {
         return Some(piece.bytes.into());
     }
@@ -113,7 +113,7 @@ fn whole_data(piece: Piece<'_>, is_supported: impl FnOnce() -> bool) -> Option<C
     if !is_long || piece.offset + length as u64 > file_size_limit(piece.tid)? {
         return Some(piece.bytes.into());
     }
-    let (mut whole, mut start) = (is_supported().then(|| vec![0; length])?, 0);
+    let (mut whole, mut start) = ((!is_direct).then(|| vec![0; length])?, 0);
     for (address, length) in buffers {
         sys::read_memory(piece.tid.cast_signed(), address, &mut whole[start..start + length]).ok().filter(|count| *count == length)?;
         start += length;

@@ -1,4 +1,4 @@
-//! The file server's part of [the ordering rule](mosix_order), for both of its file systems.
+//! The file server's part of [the ordering rule](mosix_protocol::order), for both of its file systems.
 //!
 //! A change waits for the guest's earlier effects ([`Shared::before_change`]), and init's messages wait for earlier changes ([`fence`]). An answer
 //! waits at the [`barrier`] for earlier signals and input, and until the [`invalidator`] has made the kernel drop what earlier changes have outdated.

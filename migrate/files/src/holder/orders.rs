@@ -48,6 +48,8 @@ pub(super) enum Report {
     Done,
     Open(Vec<Placed>),
     Refused(String),
+    /// Refuses an [`Order::HandOver`].
+    Unmovable(MoveError),
 }
 
 /// The agent's way to its server. Readable when that has ended.
@@ -125,7 +127,7 @@ impl Orders {
     pub fn list(&mut self) -> io::Result<Vec<Placed>> {
         match self.order(&Order::List)? {
             Report::Open(placed) => Ok(placed),
-            Report::Done | Report::Refused(_) => Err(io::Error::other("the server of home's files is out of sync")),
+            Report::Done | Report::Refused(_) | Report::Unmovable(_) => Err(io::Error::other("the server of home's files is out of sync")),
         }
     }
 
@@ -135,10 +137,10 @@ impl Orders {
     /// They must not move now: the error wraps a [`MoveError`] that names a file and the reason.
     pub fn hand_over_locks(&mut self, pids: &[i32]) -> io::Result<()> {
         let order = Order::HandOver { descriptors: locked_descriptors(pids)?, is_mapped: locked_mapping(pids).is_some() };
-        let Report::Refused(why) = self.order(&order)? else { return Ok(()) };
+        let Report::Unmovable(error) = self.order(&order)? else { return Ok(()) };
         let path = locked_file(pids).unwrap_or_default();
         let context = format!("cannot move {path}, which is locked, or deleted and shared");
-        Err(io::Error::other(MoveError::decode(&why).context(context)))
+        Err(io::Error::other(error.context(context)))
     }
 
     /// Makes home keep these objects of [shared memory](crate::memory), and serves the calls on them that come by [`Hooks::with_memory`](crate::Hooks::with_memory).
@@ -166,7 +168,7 @@ impl Orders {
         send(&mut self.socket, &Order::Refresh)
     }
 
-    /// Tells that the guest has got the signals and input up to a [mark](mosix_protocol::agent::extension::Extension::Mark). Does not wait.
+    /// Tells that the guest has got the signals and input up to a [mark](mosix_protocol::agent::ToAgent::Mark). Does not wait.
     ///
     /// # Errors
     /// The server has ended.

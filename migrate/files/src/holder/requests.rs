@@ -46,7 +46,7 @@ pub(crate) enum ToTrees {
     Flush,
     /// The same, and is to have closed what the job has closed. `EIO`: a write has failed, and the job does not know yet.
     StoreAll,
-    /// See [`Orders::hand_over_locks`](crate::Orders::hand_over_locks). A refusal comes as [`Done::Bytes`].
+    /// See [`Orders::hand_over_locks`](crate::Orders::hand_over_locks). A refusal comes as [`Done::Unmovable`].
     HandOver { descriptors: Vec<Descriptor>, is_mapped: bool },
     /// The job is frozen for a move, so home must know all its locks and open files.
     Freeze,

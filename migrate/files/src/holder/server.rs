@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use fuser::{Config, Session, SessionACL};
+use mosix_protocol::local::MoveError;
 use rustix::process::{Pid, getppid};
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +52,7 @@ pub struct Shown {
     pub inode: u64,
 }
 
-/// Folder trees of home, for [`Server::run_with_trees`].
+/// Folder trees of home, for [`Server::run`].
 #[derive(Debug)]
 pub struct ServedTrees {
     /// Of a [`Mount::make_for_trees`](crate::Mount::make_for_trees).
@@ -73,34 +74,11 @@ pub struct Server;
 impl Server {
     /// Serves the files of a [`Mount`](crate::Mount) by its `device`. Asks `home`, and obeys [`Orders`](crate::Orders) that come by `agent`, from the parent process. Returns when
     /// that closes. `own` are home's regular files if the guest is there, by their numbers: the guest's own descriptions, but for cached files others, of which
-    /// locks are no matter.
+    /// locks are no matter. Without files no `device` is needed.
     ///
     /// # Errors
     /// The device cannot be served.
-    pub fn run(device: OwnedFd, home: UnixStream, agent: UnixStream, files: Vec<Shown>, own: BTreeMap<u16, File>) -> io::Result<()> {
-        Self::run_with_trees(Some(device), None, home, agent, files, own)
-    }
-
-    /// The same with folder trees. Without files no `device` is needed.
-    ///
-    /// # Errors
-    /// As [`Self::run`].
-    pub fn run_with_trees(
-        device: Option<OwnedFd>,
-        trees: Option<ServedTrees>,
-        home: UnixStream,
-        agent: UnixStream,
-        files: Vec<Shown>,
-        own: BTreeMap<u16, File>,
-    ) -> io::Result<()> {
-        Self::run_with_hooks(device, trees, home, agent, files, own, Hooks::default())
-    }
-
-    /// The same with callbacks.
-    ///
-    /// # Errors
-    /// As [`Self::run`].
-    pub fn run_with_hooks(
+    pub fn run(
         device: Option<OwnedFd>,
         trees: Option<ServedTrees>,
         home: UnixStream,
@@ -136,7 +114,6 @@ impl Server {
         let present = start(devices(device, &hooks)?, (home, BTreeMap::new()), files, Invalidator::start(None, Vec::new())?, &hooks)?;
         let directories = Directories::start(&present, seat.start(present.clone())?, None)?;
         let (shared, trees) = (present.get(), directories.trees.clone());
-        shared.home.assume_abilities();
         let _ = shared.invalidator.refresh_trees.set(Box::new(move || wait_for(|done| trees.clone().refresh(done))));
         obey(agent, &present, Some(&directories), &hooks)
     }
@@ -222,9 +199,9 @@ fn obey(mut agent: UnixStream, present: &Present, directories: Option<&Directori
                 Report::Done
             }
             Order::HandOver { descriptors, is_mapped } => match shared.ask_trees(ToTrees::HandOver { descriptors, is_mapped }) {
-                Ok(Done::Bytes(why)) => Report::Refused(String::from_utf8_lossy(&why).into_owned()),
+                Ok(Done::Unmovable(error)) => Report::Unmovable(error),
                 Ok(_) => Report::Done,
-                Err(_) => Report::Refused("its home does not answer".into()),
+                Err(_) => Report::Unmovable(MoveError::failed("its home does not answer")),
             },
             Order::Attach(objects) => super::memory::attach(&shared, objects, hooks.memory.clone(), hooks.node_cache.clone())
                 .map_or_else(|error| Report::Refused(error.to_string()), |()| Report::Done),
@@ -289,7 +266,6 @@ pub(super) fn serve_trees(
     let worker = trees.clone();
     std::thread::Builder::new().name("behind".into()).spawn(move || worker.keep_up())?;
     trees.follow();
-    trees.ask_abilities();
     trees.ask_devices(hooks.direct);
     Ok(trees)
 }

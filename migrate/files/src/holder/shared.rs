@@ -31,7 +31,7 @@ use super::waiters::Waiters;
 use crate::lock;
 use crate::protocol::{Done, Jump, Lock, NO_FILE, Owner, Place, Stat, UserCall, Versions, What};
 use crate::trees::openers::{all_pids, highest_pids_first};
-use crate::trees::protocol::{APPENDS, News, USER_CALLS, User};
+use crate::trees::protocol::{News, User};
 
 /// Threads of the guest that wait for a pipe or a lock at a time.
 const MAX_WAITING: usize = 256;
@@ -170,7 +170,7 @@ impl Shared {
             let own = |file: &Shown| self.home.own(file.file).filter(|_| !self.is_output(file.file));
             let all = self.files.iter().filter(|file| file.node == shown.node).map(own);
             let all = all.collect::<Option<Vec<_>>>()?;
-            // An older kernel cannot.
+            // Passthrough needs Linux 6.9.
             let backing = open(all.first().filter(|file| shown.cached || can_be_mapped(file))?).ok()?;
             if shown.cached {
                 self.cache.leave_out(shown.node);
@@ -313,9 +313,9 @@ impl Shared {
         self.home.ask(file, what)
     }
 
-    /// The same with the user's credentials. `None`: home is too old, or the guest does not run, so that CRIU is asking.
+    /// The same with the user's credentials. `None`: the guest does not run, so that CRIU is asking.
     pub(crate) fn ask_as(&self, user: User, file: u16, call: UserCall) -> Option<Result<Done, i32>> {
-        (self.is_running() && self.home.can(USER_CALLS)).then(|| self.ask(file, &What::As(user, call)))
+        self.is_running().then(|| self.ask(file, &What::As(user, call)))
     }
 
     pub(crate) fn is_cached(&self, file: u16) -> bool {
@@ -496,15 +496,14 @@ impl Shared {
             return Ok((file, Place::Here(None)));
         }
         let appends = writes && flags.0 & libc::O_APPEND != 0;
-        let home_appends = || self.home.own(file).is_some() || self.home.can(APPENDS);
         // As for `>>/dev/stdout`: home's description has its own position, and may lack `O_APPEND`.
-        if appends && self.with(handle, |bound| bound.anew)? && home_appends() {
+        if appends && self.with(handle, |bound| bound.anew)? {
             return Ok((file, Place::End));
         }
         let goes_on = caller.and_then(Call::of).is_some_and(|call| call.goes_on(writes));
         if goes_on && appends {
             // The guest may have set the flag here, as `make` does.
-            return Ok((file, Place::Here(home_appends().then_some(Jump::End))));
+            return Ok((file, Place::Here(Some(Jump::End))));
         }
         Ok((file, if goes_on { self.with(handle, |bound| bound.place(offset))? } else { Place::At(offset) }))
     }

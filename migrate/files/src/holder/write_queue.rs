@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use mosix_order::Gate;
+use mosix_protocol::order::Gate;
 
 /// Called when home has done a step, or the step was dropped.
 pub(crate) type Then = Box<dyn FnOnce() + Send>;

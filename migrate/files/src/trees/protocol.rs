@@ -1,5 +1,6 @@
 //! System calls on home's folder trees, as the guest's end sends them to home ([`What::Tree`](crate::What::Tree)), and their results.
 
+use mosix_protocol::local::MoveError;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Lock;
@@ -9,15 +10,6 @@ pub const MAX_LISTING_BYTES: usize = 192 << 10;
 
 /// The kernel's flag (`__FMODE_EXEC`) of a file that is opened to be run.
 pub const EXECUTES: i32 = 0x20;
-
-/// A flag of [`Call::Open`]: the holder wants to keep the handle for later opens. Older homes ignore it.
-pub(crate) const DEFER_CLOSE: i32 = 1 << 30;
-
-/// A flag of [`Call::Open`]: the guest has not asked for the file, so home fails rather than recall a group that has mapped it.
-pub(crate) const READ_AHEAD: i32 = 1 << 29;
-
-/// Home's consent to [`DEFER_CLOSE`], as a bit of the answer's [`Attributes::mode`]. It reports a change when another process can write the file.
-pub(crate) const CLOSE_DEFERRED: u32 = 1 << 31;
 
 /// Maximum number of handles that a holder keeps for one guest.
 pub(crate) const MAX_DEFERRED: usize = 2048;
@@ -138,53 +130,8 @@ pub enum Step {
     Append(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// Home's answer to [`Call::Root`] without a path if it knows [`Call::Store`]. An older one has no such root.
-pub const STORES: u64 = 1;
-
-/// The same if it also knows [`Call::LockAndCheck`].
-pub const CHECKS_LOCKS: u64 = 2;
-
-/// The same if it also knows [`Call::StoreAll`].
-pub const STORES_ALL: u64 = 3;
-
-/// The same if it also knows [`Call::SetServed`].
-pub const SETS_SERVED: u64 = 4;
-
-/// The same if it also knows [`Call::Claim`] and [`Call::HandOver`].
-pub const GUARDS: u64 = 5;
-
-/// The same if it also knows [`Call::Path`].
-pub const FINDS_PATHS: u64 = 6;
-
-/// The same if it also knows [`Call::Refer`], [`Call::Reopen`], [`Call::Groups`] and [`Call::IsServed`].
-pub const REOPENS: u64 = 7;
-
-/// The same if its deputy also answers the agent's `Echo`.
-pub const ECHOES: u64 = 8;
-
-/// The same if it also knows `Place::End`, `Jump::End`, `What::Allocate` and `What::Space` of [`crate::protocol`].
-pub const APPENDS: u64 = 9;
-
-/// The same if it also knows `What::Fragment`.
-pub const FRAGMENTS: u64 = 10;
-
-/// The same if it also knows `What::As`.
-pub const USER_CALLS: u64 = 11;
-
-/// The same if it also knows `What::Cached`.
-pub const NODE_CACHE: u64 = 12;
-
-/// The same if it also knows [`Call::CloseUncached`].
-pub const UNCACHED_CLOSE: u64 = 13;
-
-/// The same if it also sends [`PUSHED`].
-pub(crate) const PUSHES: u64 = 14;
-
-/// The answer of this version.
-pub const ABILITIES: u64 = PUSHES;
-
 /// The ID of an answer without a question, which precedes the answers that may reveal its effects: [`News`], the
-/// [`Versions`](crate::protocol::Versions) of cached descriptors, or a [mark](crate::Answer::mark). Older holders ignore it.
+/// [`Versions`](crate::protocol::Versions) of cached descriptors, or a [mark](crate::Answer::mark).
 pub(crate) const PUSHED: u64 = u64::MAX;
 
 /// Maximum number of descriptors and locks in a [`Call::HandOver`], which must fit into a message.
@@ -193,14 +140,10 @@ pub const MAX_HANDED_LOCKS: usize = 8192;
 /// Why locks cannot be handed to another node than home.
 pub(crate) const ONLY_HOME: &str = "the process can move when it has released the file";
 
-/// Asked for instead of a path by a guest's end that understands [`Change::ends_watch`].
-pub const MAY_LEAVE: &[u8] = b"may leave";
-
 /// A system call. Handles are chosen by the guest's end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Attributes of a tree's first folder, by its absolute path: [`Value::Attributes`]. Without a path, or for [`MAY_LEAVE`]: [`ABILITIES`] as a
-    /// [`Value::Count`].
+    /// Attributes of a tree's first folder, by its absolute path: [`Value::Attributes`].
     Root(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Attributes of what a name leads to.
     Look(Entry),
@@ -271,6 +214,10 @@ pub enum Call {
         handle: u64,
         /// The guest has nothing of what is in it.
         is_new: bool,
+        /// The holder wants to keep the handle for later opens.
+        defers_close: bool,
+        /// The guest has not asked for the file, so home fails rather than recall a group that has mapped it.
+        is_read_ahead: bool,
     },
     /// open(2) with O_CREAT: [`Value::Opened`].
     Create {
@@ -397,13 +344,6 @@ pub enum Call {
     Check(u64),
     /// The same when there is one, or after a while.
     Await(u64),
-    /// These in order, until one fails. Returns the file's attributes. Only older guests use it.
-    Store {
-        /// An open file.
-        handle: u64,
-        /// Together at most [`CHUNK_BYTES`](crate::protocol::CHUNK_BYTES).
-        steps: Vec<Step>,
-    },
     /// Like [`Call::Lock`], but a lock that is granted is answered with [`Value::News`], which are looked up after it was taken.
     LockAndCheck {
         /// On this file.
@@ -427,7 +367,7 @@ pub enum Call {
         /// The last change that is known.
         after: u64,
     },
-    /// The guest is frozen for a move. [`Value::Nothing`] if its copy will get these locks; else [`Value::Refused`].
+    /// The guest is frozen for a move. [`Value::Nothing`] if its copy will get these locks; else [`Value::Unmovable`].
     HandOver(Vec<LockedDescriptor>),
     /// The present path of a file, as `/proc` shows it: [`Value::Bytes`].
     Path(Place),
@@ -518,7 +458,7 @@ impl Call {
 }
 
 /// What came of a [`Call`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The last change that home knew before it made the call: later ones may not be in the result.
     pub as_of: u64,
@@ -527,7 +467,7 @@ pub struct Outcome {
 }
 
 /// Result of a [`Call`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Value {
     /// Just done.
     Nothing,
@@ -543,6 +483,8 @@ pub enum Value {
         attributes: Attributes,
         /// All changes of its contents by others are reported until it is closed, so the guest may cache them.
         is_watched: bool,
+        /// Home consents to a deferred close. It reports a change when another process can write the file.
+        is_close_deferred: bool,
         /// All that is in it, if it is small, new to the guest, and was opened to be read: most programs do that next.
         contents: Option<serde_bytes::ByteBuf>,
     },
@@ -565,6 +507,8 @@ pub enum Value {
     Stored(Vec<(u64, Result<Attributes, i32>)>),
     /// Why not, in words.
     Refused(String),
+    /// Why the locks of a [`Call::HandOver`] cannot change their owner.
+    Unmovable(MoveError),
 }
 
 /// What statx(2) says.

@@ -99,7 +99,7 @@ fn record_links(pids: &[i32], dir: &Path, links: fn(i32) -> Vec<String>) -> io::
     fs::write(dir.join(RECORD), postcard::to_extend(&originals, Vec::new()).map_err(io::Error::other)?)
 }
 
-/// Compares the restored processes with the record in `dir`; an older source makes none. The caller must be in their PID and mount namespaces.
+/// Compares the restored processes with the record in `dir`, if there is one. The caller must be in their PID and mount namespaces.
 ///
 /// # Errors
 /// A file was replaced, which is a transient [`MoveError`], or the record cannot be read.

@@ -47,7 +47,7 @@ impl Home {
     }
 
     fn open(&self, job: &Trees, handle: u64, flags: i32) -> Result<(), i32> {
-        value(job, Call::Open { file: self.place(None), flags, handle, is_new: false }).map(drop)
+        value(job, Call::Open { file: self.place(None), flags, handle, is_new: false, defers_close: false, is_read_ahead: false }).map(drop)
     }
 
     fn contents(&self) -> String {

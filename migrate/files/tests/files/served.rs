@@ -2,7 +2,6 @@
 //!
 //! Needs root and /dev/fuse; says `skipped: why` otherwise.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -14,8 +13,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mosix_files::protocol::{Done, Versions, receive, send};
-use mosix_files::{Answer, Ask, Mount, Orders, Originals, Placed, Server, Shown, What, execute};
+use mosix_files::protocol::{Done, UserCall, Versions, receive, send};
+use mosix_files::{Answer, Ask, Fragments, Hooks, Mount, Orders, Originals, Placed, Server, Shown, What, execute};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use nix::unistd::{ForkResult, fork};
@@ -73,7 +72,15 @@ fn serve_with(home: File, shown: Shown, originals: Option<Arc<Originals>>, own: 
                 unsafe { libc::close(fd) };
             }
             std::mem::forget((ours, answers, home, mount, originals));
-            let _ = Server::run(device, questions, theirs, vec![shown], own.into_iter().map(|own| (3, own)).collect::<BTreeMap<_, _>>());
+            let _ = Server::run(
+                Some(device),
+                None,
+                questions,
+                theirs,
+                vec![shown],
+                own.into_iter().map(|own| (3, own)).collect(),
+                Hooks::default(),
+            );
             std::process::exit(0)
         }
         ForkResult::Parent { .. } => drop((device, questions, theirs, own)),
@@ -84,7 +91,9 @@ fn serve_with(home: File, shown: Shown, originals: Option<Arc<Originals>>, own: 
     let counted = reads.clone();
     let writer = Arc::new(Mutex::new(answers.try_clone().unwrap()));
     std::thread::spawn(move || {
-        while let Ok(Ask { id, file, what }) = receive(&mut answers) {
+        let mut fragments = Fragments::default();
+        while let Ok(ask) = receive(&mut answers) {
+            let Some(Ask { id, file, what }) = fragments.join(ask).unwrap() else { continue };
             let (writer, description, tell) = (writer.clone(), description.try_clone().unwrap(), tell.clone());
             let originals = originals.clone();
             counted.fetch_add(usize::from(matches!(what, What::Read { .. })), Ordering::SeqCst);
@@ -96,6 +105,11 @@ fn serve_with(home: File, shown: Shown, originals: Option<Arc<Originals>>, own: 
                         let _ = nix::poll::poll(&mut fds, 10_000u16);
                         Ok(Done::Events(events))
                     }
+                    // This home always has space to spare, and its user may not open the file again.
+                    What::As(_, UserCall::GetAttribute(name)) if name == b"trusted.mosix.spare" => {
+                        Ok(Done::Bytes(u64::MAX.to_le_bytes().into()))
+                    }
+                    What::As(..) => Err(libc::EACCES),
                     what => match &originals {
                         Some(originals) => answer_cached(originals, description, what),
                         None => execute(&description, &what),

@@ -80,7 +80,7 @@ fn serve_observed(pid: i32, is_root: bool, held: Arc<Held>, on_call: impl Fn(&Ca
             std::mem::forget((ours, answers, mount, fence));
             let trees = ServedTrees { device, system, folders: vec![home.display().to_string()], is_root, fence: fenced };
             let hooks = Hooks::default().on_special_file(Arc::new(refuse_held_names));
-            let _ = Server::run_with_hooks(None, Some(trees), questions, theirs, Vec::new(), BTreeMap::new(), hooks);
+            let _ = Server::run(None, Some(trees), questions, theirs, Vec::new(), BTreeMap::new(), hooks);
             std::process::exit(0)
         }
         ForkResult::Parent { .. } => drop((device, questions, theirs, fenced)),
@@ -98,8 +98,8 @@ fn serve_observed(pid: i32, is_root: bool, held: Arc<Held>, on_call: impl Fn(&Ca
             };
             let What::Tree(user, call) = what else {
                 // This home does not delegate locks.
-                assert_eq!(what, What::Poll);
-                answer(Err(libc::EBADF));
+                assert!(matches!(what, What::Delegation(..)), "{what:?}");
+                answer(Err(libc::EAGAIN));
                 continue;
             };
             on_call(&call);

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use mosix_protocol::agent::{FromAgent, ToAgent, extension};
+use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_protocol::sender::Sender;
 use mosix_runtime::shortcut::Shortcut;
@@ -36,7 +36,7 @@ impl Direct {
     /// Sends output to home. Returns it if the guest task has to handle it.
     fn send_output(&self, news: FromAgent) -> Option<FromAgent> {
         match &self.home {
-            Some(home) if matches!(news, FromAgent::Data { id, .. } if id != extension::CHANNEL) && !home.is_behind() => {
+            Some(home) if matches!(news, FromAgent::Data { .. }) && !home.is_behind() => {
                 home.send(&FromHolder::Agent(news));
                 None
             }

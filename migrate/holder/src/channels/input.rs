@@ -13,7 +13,6 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use mosix_protocol::agent::socket::send;
 use mosix_protocol::agent::{INPUT_WINDOW_BYTES, in_lines, message_cost};
-use mosix_runtime::sys;
 
 /// Input ends of one guest's channels, shared by home's link and the peer channels.
 #[derive(Default)]
@@ -80,7 +79,7 @@ impl Inputs {
     /// the agent delivers its data.
     pub(crate) fn take(&self, pid: i32, ends: &[(u16, i32, u64)]) {
         for (id, fd, inode) in ends {
-            let end = sys::take_descriptor(pid, *fd).map(File::from);
+            let end = mosix_sys::sys::fd_of(pid, *fd).map(File::from);
             if let Ok(input) = end.and_then(Input::new)
                 && input.end.metadata().is_ok_and(|found| found.ino() == *inode)
             {

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
 use mosix_home::Connection;
-use mosix_protocol::local::Introduction;
 use mosix_protocol::peer::{Inlet, Opening};
 use mosix_protocol::streams::agrees;
 use mosix_runtime::routes;
@@ -42,7 +41,7 @@ async fn try_connect(host: &Host, home: String, to: Inlet, number: u32) -> Resul
     }
     let (mut ours, theirs) = UnixStream::pair()?;
     let opening = Opening::Bridge { home, to, number };
-    frame::write_frame(&mut ours, &Introduction { name: node.identity.name().to_owned(), id: own.0, opening }).await?;
+    frame::write_frame(&mut ours, &opening).await?;
     routes::pass(&node.config.state_dir, to.group, theirs.as_fd())
         .await
         .context("the guest that reads from the channel is not on this node")?;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use mosix_files::is_same_description;
+use mosix_sys::sys::is_same_description;
 use mosix_sys::{fd_table, procfs};
 
 /// The PID of a process outside the PID namespace of these processes that has one of their pipes or open file descriptions.

@@ -39,8 +39,7 @@ fn of_process(pid: i32) -> Option<UsedFiles> {
     let target = |link: &str| std::fs::read_link(format!("/proc/{pid}/{link}")).ok();
     let bytes = |path: PathBuf| path.into_os_string().into_vec().into();
     let open = procfs::fds(pid).ok()?.into_iter().take(MAX_WATCHED_FILES).filter_map(|fd| target(&format!("fd/{fd}")));
-    let mut used = UsedFiles::default();
-    used.open = open.filter(|path| path.is_absolute()).map(bytes).collect();
+    let mut used = UsedFiles { open: open.filter(|path| path.is_absolute()).map(bytes).collect(), ..UsedFiles::default() };
     (used.pid, used.program, used.directory) = (procfs::innermost_pid(pid)?, bytes(target("exe")?), bytes(target("cwd")?));
     Some(used)
 }

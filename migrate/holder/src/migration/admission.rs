@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use mosix_api::control::MemoryMode;
 use mosix_model::Record;
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_runtime::Node;
 use mosix_runtime::scheduler::{Refusal, Reservation, closed_record};
 use mosix_transfer::room;
-use mosix_wire::control::MemoryMode;
 
 use crate::processes::group::GuestGroup;
 
@@ -42,9 +42,9 @@ impl Admission {
                 self.record = Some(record);
                 Ok(())
             }
-            Err(Refusal { why, record }) => {
+            Err(Refusal { error, record }) => {
                 self.record = record;
-                Err(MoveError::decode(&why).context(name))
+                Err(error.context(name))
             }
         }
     }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use mosix_api::control::{MemoryMode, PostCopy};
 use mosix_commit::{Destination, DestinationAction as Do, DestinationEvent as On, DestinationState, MigrationId};
 use mosix_protocol::agent::container::Container;
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Carried, Setup, Site, Supply, ToAgent, Tree, Trees};
 use mosix_protocol::local::{Cause, MoveError, PostCopyEnd};
 use mosix_protocol::peer::FromHolder;
@@ -15,8 +15,6 @@ use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::files;
 use mosix_transfer::postcopy::{PageStream, Stage, Starved};
-use mosix_wire::capabilities::Capability;
-use mosix_wire::control::{MemoryMode, PostCopy};
 use mosix_wire::tls::Stream;
 
 use super::admission::Admission;
@@ -52,8 +50,6 @@ pub enum ArrivalEvent {
     Commit,
     /// The copy runs. `inputs` are the agent's ends of its input channels.
     Running { inputs: Vec<(u16, i32, u64)> },
-    /// The agent has no more pages to supply.
-    Filled,
     /// The post-copy has ended.
     Fetched(Box<Result<PostCopy, Starved>>),
     /// The agent cannot restore or start the copy.
@@ -120,9 +116,9 @@ impl Arrival {
         self.machine.state() == DestinationState::Dropped && !self.is_aborted
     }
 
-    /// Encodes the failure for which the state machine has the text `why`.
-    fn encode(&mut self, why: String) -> String {
-        self.error.take(MoveError::failed(why)).encode()
+    /// The failure for which the state machine has the text `why`.
+    fn failure(&mut self, why: String) -> MoveError {
+        self.error.take(MoveError::failed(why))
     }
 
     pub(super) fn cancel_return(&mut self) {
@@ -148,7 +144,7 @@ impl GuestTask {
     /// 2. **Transfer.** A thread receives the pages while the original runs, then the images. A job that is executed here needs neither.
     /// 3. **Restore.** CRIU builds the copy and holds it. Home gets `Prepared`.
     /// 4. **Commit.** Home decides for the copy, which starts to run. Home gets `Done`, or `Resumed` at a post-copy.
-    /// 5. **Fill.** The last pages of a lazy restore or a post-copy arrive. From now on the guest can hop.
+    /// 5. **Fill.** The last pages of a post-copy arrive. From now on the guest can hop.
     ///
     /// A failure before the copy runs removes it, and the original continues.
     pub(crate) async fn on_arrival(&mut self, event: ArrivalEvent) {
@@ -175,10 +171,6 @@ impl GuestTask {
             ArrivalEvent::Commit => self.step(On::Commit).await,
             ArrivalEvent::Running { inputs } => self.finish_start(&inputs).await,
             // 5. Fill
-            ArrivalEvent::Filled => {
-                self.arrival.filling.agent_is_done();
-                self.finish_filling().await;
-            }
             ArrivalEvent::Fetched(result) => self.fetched(*result).await,
             // Failures
             ArrivalEvent::Failed { error, never_ran } => self.fail(error, never_ran).await,
@@ -242,15 +234,15 @@ impl GuestTask {
                 self.links.tell_home(message).await;
             }
             Do::SendRefused { why } => {
-                let (why, record) = (self.arrival.encode(why), self.arrival.admission.record(self.group.node()));
-                self.links.tell_home(FromHolder::Refused { why, record }).await;
+                let (error, record) = (self.arrival.failure(why), self.arrival.admission.record(self.group.node()));
+                self.links.tell_home(FromHolder::Refused { error, record }).await;
             }
             Do::SendPrepared => self.links.tell_home(FromHolder::Prepared).await,
             Do::SendResumed => self.links.tell_home(FromHolder::Resumed).await,
             Do::SendDone => self.links.tell_home(self.arrival.filling.figures().map_or(FromHolder::Done, FromHolder::Filled)).await,
             Do::SendLost { why } => self.links.tell_home(FromHolder::Lost { why }).await,
-            Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { why: self.arrival.encode(why) }).await,
-            Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { why: self.arrival.encode(why) }).await,
+            Do::SendFailed { why } => self.links.tell_home(FromHolder::Failed { error: self.arrival.failure(why) }).await,
+            Do::SendNeverRan { why } => self.links.tell_home(FromHolder::NeverRan { error: self.arrival.failure(why) }).await,
             Do::SendUnknown => self.links.tell_home(FromHolder::Unknown).await,
             Do::SendAbortAcked => self.links.tell_home(FromHolder::AbortAcked).await,
         }
@@ -259,7 +251,7 @@ impl GuestTask {
     /// Reserves room or refuses, then prepares what the copy needs.
     async fn admit(&mut self) {
         FailPoint::Offered.reach();
-        // Only the patched CRIU needs as little room for images as a job that is executed.
+        // A job that is executed needs as little room for images as a process whose memory is copied beforehand.
         let takes = if self.arrival.body.is_unstarted() { MemoryMode::Patched } else { self.arrival.body.memory_mode() };
         if let Err(error) = self.arrival.admission.reserve(&self.group, takes).await {
             let why = self.arrival.error.keep(error);
@@ -273,8 +265,8 @@ impl GuestTask {
     async fn start_agent(&mut self) -> Result<()> {
         let (node, arrival) = (self.group.node().clone(), &mut self.arrival);
         if Container::among(&self.group.process.names)?.is_some() {
-            let is_able = node.criu.is_static() && node.criu.features().is_ok_and(|features| features.containers());
-            ensure!(is_able, MoveError::new(Cause::Unfit, "a process in a container needs the CRIU of the current package on this node"));
+            let why = "a process in a container needs a CRIU that is linked statically: `programs.criu` must not be a script";
+            ensure!(node.criu.is_static(), MoveError::new(Cause::Unfit, why));
         }
         files::make_dir(arrival.body.images_dir())?;
         if let Some(spec) = self.group.process.network.take() {
@@ -289,16 +281,14 @@ impl GuestTask {
         // Such a call may be seccomp(2), whose strict mode and listener exclude another filter. The agent then installs none for signals.
         let has_served_pipes = setup.served.iter().any(|file| file.stream);
         let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::is_recalled_for_good(&group.host.home, group.id());
-        let criu_installs_filter =
-            arrival.body.is_unstarted() || !needs_no_filter && node.criu.features().is_ok_and(|features| features.filter());
-        let site = Site { is_home: group.is_at_home(), criu_installs_filter };
+        let site = Site { is_home: group.is_at_home(), wants_filter: arrival.body.is_unstarted() || !needs_no_filter };
         let (is_kept, key) = (arrival.is_placed && seat::is_plain(&setup, &trees), arrival.key.filter(|_| seat::may_share(&setup, &trees)));
         let (seat, agent) = match arrival.seat.filter(|_| is_kept).and_then(|id| group.host.seats.take(id, (&trees, key), &job)) {
             Some((seat, agent)) => seat.begin(&agent, group.stamp, (site, setup, trees)).map(|()| (seat, agent))?,
             None => Seat::start((&group.host, &group.home, group.stamp), (site, setup, trees), (&own_files, key), job)?,
         };
         if is_kept {
-            agent.tell(Extension::KeepsEnvironment.into()).await;
+            agent.tell(ToAgent::KeepsSeat).await;
         }
         tracing::debug!(
             offered = arrival.seat,
@@ -344,15 +334,6 @@ impl GuestTask {
                     self.step(On::PagesDeferred).await;
                 }
                 self.placeholders.register_detached(&carried.placeholders);
-                for (capability, order) in [
-                    (Capability::Kills, ToAgent::ServesKill),
-                    (Capability::ResourceUsage, Extension::WantsUsage.into()),
-                    (Capability::NameServices, Extension::ServesNames.into()),
-                ] {
-                    if self.group.home_has(capability) {
-                        self.links.tell_agent(order).await;
-                    }
-                }
                 if let Some(init) = self.links.init().filter(|_| self.group.is_at_home()) {
                     self.links.tell_agent(ToAgent::ServesDescriptors { init }).await;
                 }
@@ -411,6 +392,8 @@ impl GuestTask {
         std::mem::take(&mut self.arrival.own_attributes).set(self.group.id());
         self.placeholders.reattach();
         self.step(On::Started).await;
+        self.arrival.filling.set_running();
+        self.finish_filling().await;
     }
 
     /// The pager has ended. A guest that it leaves without pages is killed only when home has been told why.
@@ -462,9 +445,10 @@ impl GuestTask {
         origin.enter(&self.group.freezer)?;
         let setup = setup(&self.group, self.links.lease(), self.arrival.body.images_dir(), Supply::Images, None);
         let (setup, events) = (Setup { part: Some(origin.spec()), ..setup }, self.events.clone());
-        let (agent, _) = Agent::start(&self.group.node().agent_program, setup, Trees::default(), &OwnFiles::new(), async move |news| {
-            let _ = events.send(Event::Agent(news)).await;
-        })?;
+        let (agent, _) =
+            Agent::start(None, &self.group.node().programs.agent(), setup, Trees::default(), &OwnFiles::new(), async move |news| {
+                let _ = events.send(Event::Agent(news)).await;
+            })?;
         self.links.set_agent(agent);
         let mut info = self.group.info.borrow_mut();
         (info.outer_pid, info.running, info.has_arrived) = (origin.root(), true, true);

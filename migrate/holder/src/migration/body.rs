@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender};
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::MemoryMode;
 use mosix_home::checkpoint;
 use mosix_protocol::agent::{Carried, MemoryOrder, Supply};
 use mosix_protocol::local::MoveError;
@@ -16,7 +17,6 @@ use mosix_transfer::page_target::{PageTarget, Windows, make_stores};
 use mosix_transfer::receive::{adapt, receive};
 use mosix_transfer::{Precopy, in_thread, room};
 use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::control::MemoryMode;
 use mosix_wire::tls::Stream;
 use tokio::sync::mpsc;
 
@@ -119,17 +119,14 @@ impl Body {
 
     /// How this node receives memory.
     pub(super) fn memory_mode(&self) -> MemoryMode {
-        self.precopy.as_ref().map_or(MemoryMode::Images, Precopy::memory_mode)
+        if self.precopy.is_some() { MemoryMode::Patched } else { MemoryMode::Images }
     }
 
     /// Creates the stores for pages that arrive before the images, and returns where CRIU finds the memory.
     pub(super) fn prepare_supply(&self) -> Result<Supply> {
         let Some(precopy) = &self.precopy else { return Ok(Supply::Images) };
-        let stores = make_stores(&self.images_dir)?;
-        Ok(match precopy {
-            Precopy::Patched { kerndat, .. } => Supply::Waiting { kerndat: kerndat.to_string_lossy().into_owned() },
-            Precopy::Plain { .. } => Supply::Store { dir: stores.to_string_lossy().into_owned() },
-        })
+        make_stores(&self.images_dir)?;
+        Ok(Supply::Waiting { kerndat: precopy.kerndat.to_string_lossy().into_owned() })
     }
 
     pub(super) fn set_waiting_criu(&mut self, pid: Option<i32>) {
@@ -164,7 +161,7 @@ impl Body {
         let (config, dir, clocks) = (&group.node().config, self.images_dir.clone(), group.clocks);
         // Images may contain a second copy of the memory, so free memory is their limit.
         let mut limit_bytes = memory_bytes("MemAvailable").max(64 << 20);
-        if self.memory_mode() != MemoryMode::Patched {
+        if self.precopy.is_none() {
             limit_bytes = limit_bytes.min(room::usable_bytes(&config.state_dir));
         }
         let mut patience = config.move_timeout();
@@ -201,13 +198,9 @@ impl Body {
 
     /// Destination of the pages that arrive before the images.
     fn page_target<E: From<BodyEvent> + Send + 'static>(&self, orders: mpsc::Sender<E>) -> Option<PageTarget> {
-        let windows = match self.precopy.as_ref()? {
-            Precopy::Plain { lazy, .. } => Windows::Refused { lazy: *lazy },
-            Precopy::Patched { shared, .. } => Windows::Made {
-                waiting_pid: self.waiting_pid?,
-                shared: *shared,
-                order: Box::new(move |order, answer| orders.blocking_send(BodyEvent::Memory(order, answer).into()).is_ok()),
-            },
+        let windows = Windows::Made {
+            waiting_pid: self.waiting_pid.filter(|_| self.precopy.is_some())?,
+            order: Box::new(move |order, answer| orders.blocking_send(BodyEvent::Memory(order, answer).into()).is_ok()),
         };
         Some(PageTarget::new(&self.images_dir, windows))
     }
@@ -230,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_receives_all_memory_in_its_images() {
-        let precopy = Some(Precopy::Patched { kerndat: "kerndat".into(), shared: true });
+        let precopy = Some(Precopy { kerndat: "kerndat".into() });
         assert_eq!(Body::new("images".into(), None, precopy.clone()).memory_mode(), MemoryMode::Patched);
         let checkpoint = Body::new("images".into(), Some("saved".into()), precopy);
         assert_eq!(checkpoint.memory_mode(), MemoryMode::Images);

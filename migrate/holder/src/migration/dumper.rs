@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mosix_criu::{DumpOptions, Skeleton};
+use mosix_criu::DumpOptions;
 use mosix_protocol::agent::{DumpStep, FromAgent, SkeletonSpec, ToAgent};
 use mosix_protocol::local::MoveError;
-use mosix_transfer::failure::{FirstError, from_text};
+use mosix_transfer::failure::FirstError;
 use mosix_transfer::send::{DumpStage, Dumper};
 use tokio::sync::mpsc;
 
@@ -62,7 +62,7 @@ impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
                     self.order(ToAgent::GoOn { veto })?;
                 }
                 FromAgent::Dumped => return Ok(()),
-                FromAgent::DumpFailed { why } => bail!(error.take(from_text(why))),
+                FromAgent::DumpFailed { error: reported } => bail!(error.take(reported)),
                 _ => {}
             }
         }
@@ -89,13 +89,6 @@ fn text(path: &Path) -> String {
 
 /// Converts the options for the agent; `None`: the images contain all memory.
 fn skeleton(options: &DumpOptions<'_>) -> Option<SkeletonSpec> {
-    match (options.skeleton?, options.trust, options.smaps, options.kerndat) {
-        (Skeleton::Plain { parent, kerndat_dir }, ..) => {
-            Some(SkeletonSpec::Plain { parent: parent.to_owned(), kerndat_dir: text(kerndat_dir) })
-        }
-        (Skeleton::Patched { .. }, Some(trust), Some(smaps), Some(kerndat)) => {
-            Some(SkeletonSpec::Patched { trust: text(trust), smaps: text(smaps), kerndat: text(kerndat) })
-        }
-        (Skeleton::Patched { .. }, ..) => None,
-    }
+    options.skeleton?;
+    Some(SkeletonSpec { trust: text(options.trust?), smaps: text(options.smaps?), kerndat: text(options.kerndat?) })
 }

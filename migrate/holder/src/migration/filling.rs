@@ -3,12 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::PostCopy;
 use mosix_commit::MigrationId;
 use mosix_protocol::peer::Lease;
 use mosix_runtime::Node;
 use mosix_transfer::postcopy::{PageStream, PageStreams, Pager, Starved};
-use mosix_wire::capabilities::Capability;
-use mosix_wire::control::PostCopy;
 use mosix_wire::tls::{PeerName, Stream};
 
 use super::arrival::ArrivalEvent;
@@ -22,8 +21,8 @@ pub(super) struct Filling {
     pager: Option<Pager>,
     /// Set when they have been.
     figures: Option<PostCopy>,
-    /// The agent has reported that it has no more pages to supply.
-    is_agent_done: bool,
+    /// The agent has reported that the guest runs.
+    is_running: bool,
 }
 
 impl Filling {
@@ -48,8 +47,8 @@ impl Filling {
         (self.pager, self.figures) = (None, Some(figures));
     }
 
-    pub(super) fn agent_is_done(&mut self) {
-        self.is_agent_done = true;
+    pub(super) fn set_running(&mut self) {
+        self.is_running = true;
     }
 
     pub(super) fn figures(&self) -> Option<PostCopy> {
@@ -58,7 +57,7 @@ impl Filling {
 
     /// Whether the guest runs, and has all its memory.
     pub(super) fn is_complete(&self) -> bool {
-        self.is_agent_done && self.pager.is_none()
+        self.is_running && self.pager.is_none()
     }
 }
 
@@ -76,9 +75,7 @@ pub async fn receive_page_stream(host: &Host, stamp: MigrationId, peer: &PeerNam
         }
         (guest.events.clone(), guest.freezer.clone())
     };
-    let verdict = host.node.check_post_copy().and_then(|()| {
-        host.node.homes.has(stamp.group, Capability::PostCopy).then_some(()).context("the process has left its home under an older release")
-    });
+    let verdict = host.node.check_post_copy();
     if let Some(stream) = PageStream::accept(stream, is_urgent, verdict, freezer).await? {
         let _ = events.send(ArrivalEvent::PageStream(Box::new(stream)).into()).await;
     }

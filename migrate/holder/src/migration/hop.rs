@@ -113,7 +113,7 @@ impl GuestTask {
                     self.links.tell_home(FromHolder::Dumped { frozen_us, downtime }).await;
                 }
                 Action::ResetAttributes => self.group.attributes.stay(),
-                Action::SendDumpFailed(error) => self.links.tell_home(FromHolder::DumpFailed { why: error.encode() }).await,
+                Action::SendDumpFailed(error) => self.links.tell_home(FromHolder::DumpFailed { error }).await,
                 Action::Disconnect => self.hop.iter().for_each(Hop::disconnect),
                 Action::Thaw => self.thaw().await,
                 Action::Deliver(order) => self.links.tell_agent(order).await,
@@ -151,7 +151,7 @@ impl GuestTask {
                 // This input causes no action.
                 self.hop_state.on(Input::Started);
             }
-            Err(error) => self.links.tell_home(FromHolder::DumpFailed { why: classify(&error).encode() }).await,
+            Err(error) => self.links.tell_home(FromHolder::DumpFailed { error: classify(&error) }).await,
         }
     }
 

@@ -9,11 +9,11 @@
 
 use std::time::Instant;
 
+use mosix_api::control::{Downtime, MemoryMode};
 use mosix_commit::MigrationId;
 use mosix_model::Features;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::MoveError;
-use mosix_wire::control::{Downtime, MemoryMode};
 
 /// Maximum number of queued orders, not counting input, which is limited by what the guest's agent has asked for.
 const MAX_QUEUED: usize = 8192;

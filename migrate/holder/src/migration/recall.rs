@@ -1,14 +1,14 @@
 //! Asks home to take a guest back that waits in a call which only home can run.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use anyhow::Result;
 use mosix_commit::MigrationId;
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening};
+use mosix_runtime::Node;
 use mosix_runtime::shared_connections::open;
-use mosix_runtime::{Node, peers};
-use mosix_wire::capabilities::Capability;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt;
@@ -17,20 +17,24 @@ use tokio::sync::mpsc;
 use crate::Host;
 use crate::task::Event;
 
+/// An eviction has no answer, so it is requested this often, at this interval.
+const EVICTIONS: u32 = 60;
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Runs until the guest has left this node, or must stay.
 pub(crate) async fn run(node: Rc<Node>, home: String, stamp: MigrationId, call: HeldCall, events: mpsc::Sender<Event>) {
     let why = format!("{} must run on the home node", call.text);
     let asking = async {
-        let mut failure = "its home runs a release without recalls".to_owned();
-        if node.homes.has(stamp.group, Capability::Recall) {
-            match ask(&node, &home, &Opening::Recall { stamp, call }).await {
-                Ok(result) => return result,
-                // The link may work even if no new connection does.
-                Err(error) => failure = format!("{error:#}"),
-            }
+        let error = match ask(&node, &home, &Opening::Recall { stamp, call }).await {
+            Ok(result) => return result,
+            Err(error) => error,
+        };
+        // The link may work even if no new connection does.
+        for _ in 0..EVICTIONS {
+            let _ = events.send(Event::Evict { why: why.clone() }).await;
+            tokio::time::sleep(EVICTION_INTERVAL).await;
         }
-        peers::evict(async || drop(events.send(Event::Evict { why: why.clone() }).await)).await;
-        Err(failure)
+        Err(format!("{error:#}"))
     };
     tokio::select! {
         result = asking => if let Err(error) = result {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::events::What;
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;
 use mosix_eligibility::facts::semaphore_users;
@@ -18,14 +19,14 @@ use mosix_protocol::local::{Cause, MoveError, Took};
 use mosix_runtime::deferred_drop::drop_later;
 use mosix_runtime::same_files::{expect, files_of};
 use mosix_runtime::scheduler::Departure;
-use mosix_runtime::sys::resident_bytes;
 use mosix_stub::KeptMemory;
+use mosix_sys::procfs::resident_bytes;
 use mosix_transfer::failure::classify;
+use mosix_transfer::far::Far;
 use mosix_transfer::postcopy::{Route, Supplier, Supply};
 use mosix_transfer::send::{Check, Parcel, send};
 use mosix_transfer::{files, in_thread, open, span, spill};
 use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::events::What;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
@@ -134,7 +135,7 @@ impl Hop {
             let mut announce = move |body| drop(sent.blocking_send(HopEvent::Sent(Box::new(body)).into()));
             let result = match expect(&node, key, files_of(pid), &target, stamp).await {
                 Ok(()) => {
-                    let sending = in_thread(move || send(parcel, &mut dumper, &check, &mut announce));
+                    let sending = in_thread(move || send(parcel, &Far::default(), &mut dumper, &check, &mut announce));
                     sending.await.map_err(anyhow::Error::from).and_then(|result| result)
                 }
                 Err(error) => Err(error),

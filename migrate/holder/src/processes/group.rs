@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use mosix_api::events::{Move, What};
 use mosix_attributes::carried::Group;
 use mosix_commit::MigrationId;
 use mosix_criu::freezer::Freezer;
@@ -13,8 +14,6 @@ use mosix_protocol::peer::{Offer, Process};
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
 use mosix_sys::procfs::innermost_pid;
-use mosix_wire::capabilities::Capability;
-use mosix_wire::events::{Move, What};
 
 use crate::migration::cpu::Needs;
 use crate::{Host, Info};
@@ -74,10 +73,6 @@ impl GuestGroup {
         self.home == self.node().identity.name()
     }
 
-    pub(crate) fn home_has(&self, capability: Capability) -> bool {
-        self.node().homes.has(self.id(), capability)
-    }
-
     /// The node from which it comes.
     pub(crate) fn source(&self) -> Option<String> {
         self.host.guests.borrow().get(&self.id()).map(|guest| guest.source.clone())
@@ -104,7 +99,7 @@ impl GuestGroup {
         if let Some(from) = self.source().filter(|_| !self.is_at_home()) {
             tracing::info!(comm = self.process.comm, home = self.home, from, "guest has arrived");
             let is_placed = from == self.home && self.process.work_s == 0.0 && !self.request.manual;
-            let why = if is_placed { mosix_wire::events::PLACED.to_owned() } else { String::new() };
+            let why = if is_placed { mosix_api::events::PLACED.to_owned() } else { String::new() };
             let movement = Move { why, ..self.movement(self.stamp, from, self.node().identity.name().to_owned()) };
             self.node().scheduler.record(self.request.id, What::Arrived(movement));
         }

@@ -246,7 +246,7 @@ fn make_placeholders(
     };
     let left: Vec<_> = freezer.read_members()?.into_iter().filter(|pid| !known.contains(pid)).map(body).collect();
     if !left.is_empty() {
-        watcher.adopt_with_memory(left, freezer.dir(), kept)?;
+        watcher.adopt_group(left, freezer.dir(), kept)?;
     }
     for pid in freezer.read_members()? {
         back.enter(pid)

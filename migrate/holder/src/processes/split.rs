@@ -25,13 +25,11 @@ use std::rc::Rc;
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_eligibility::eligible::{Channel, ChannelKind, Member, Plan};
 use mosix_eligibility::judging::JudgeError;
-use mosix_files::protocol::WRITE_BEHIND;
 use mosix_model::Request;
 use mosix_protocol::agent::{Direction, PartSpec, ServedSpec};
 use mosix_protocol::clock::Clocks;
 use mosix_protocol::local::{FromShim, MoveError};
 use mosix_protocol::peer::{Crossing, FromHolder, Offer, Part, PartOrder, Process};
-use mosix_runtime::sys;
 use mosix_runtime::sys::has_ended;
 use mosix_sys::procfs::{self, innermost_pid};
 use mosix_transfer::failure::classify;
@@ -78,7 +76,7 @@ pub(crate) async fn run(host: &Rc<Host>, mut stream: Stream, home: String, order
 }
 
 async fn fail(stream: &mut Stream, error: MoveError) -> Result<()> {
-    Ok(frame::write_frame(stream, &FromHolder::Failed { why: error.encode() }).await?)
+    Ok(frame::write_frame(stream, &FromHolder::Failed { error }).await?)
 }
 
 async fn find(host: &Host, whole: &mpsc::Sender<Event>, order: &PartOrder, is_at_home: bool) -> Result<(Part, Origin)> {
@@ -169,7 +167,7 @@ struct Known {
 impl Known {
     fn of(whole: &Whole, is_at_home: bool) -> Self {
         let pipes = whole.process.channels.iter().filter(|channel| channel.direction == Direction::Output).map(|channel| channel.id);
-        let files = whole.process.served.iter().filter(|file| file.access & WRITE_BEHIND != 0).map(|file| file.id);
+        let files = whole.process.served.iter().filter(|file| file.write_behind).map(|file| file.id);
         Self { keys: whole.keys.clone(), outputs: pipes.chain(files).collect(), is_at_home }
     }
 }
@@ -226,14 +224,14 @@ fn is_plain_file(channel: &Channel, plan: &Plan) -> bool {
 /// A pipe or file that the process shares with the rest of a guest at home, as the workers of a pool do.
 fn served_in_place(crossing: &Crossing) -> Option<ServedSpec> {
     let ChannelKind::Served { stream, access, write_behind, .. } = crossing.kind else { return None };
-    Some(ServedSpec { id: crossing.id, key: crossing.key.clone(), stream, access: access | if write_behind { WRITE_BEHIND } else { 0 } })
+    Some(ServedSpec { id: crossing.id, key: crossing.key.clone(), stream, access, cached: false, write_behind, in_home_tree: false })
 }
 
 /// Whether this is the read end of an empty pipe without writers.
 fn is_drained_pipe(channel: &Channel) -> bool {
     let reads = matches!(channel.kind, ChannelKind::PipeIn | ChannelKind::Served { stream: true, access: libc::O_RDONLY, .. });
     let Some(end) = channel.fds.first().filter(|_| reads && channel.key.starts_with("pipe:")) else { return false };
-    let Ok(pipe) = sys::take_descriptor(end.pid, end.fd) else { return false };
+    let Ok(pipe) = mosix_sys::sys::fd_of(end.pid, end.fd) else { return false };
     let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
     poll(&mut fds, PollTimeout::ZERO).is_ok() && fds[0].revents() == Some(PollFlags::POLLHUP)
 }

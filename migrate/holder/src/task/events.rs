@@ -1,18 +1,9 @@
 //! Events of a guest task, from home, from the agent and from this node, and their dispatch to the components.
 
-use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
-
-use mosix_commit::DestinationState;
 use mosix_model::{NodeId, Request};
-use mosix_protocol::agent::extension::{self, Extension};
-use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, ProcessNews, ToAgent};
+use mosix_protocol::agent::{FromAgent, ProcessNews, ToAgent};
 use mosix_protocol::clock::Reading;
 use mosix_protocol::peer::{FromHolder, ToHolder};
-use mosix_runtime::signal_queue::SignalQueue;
-use mosix_stub::StubEvent;
-use mosix_transfer::failure::{failure, from_text};
-use mosix_transfer::send::Sent;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
 
@@ -21,101 +12,82 @@ use crate::channels::peer_channel::PeerChannelEvent;
 use crate::channels::peer_connection::connect;
 use crate::migration::arrival::ArrivalEvent;
 use crate::migration::body::BodyEvent;
-use crate::migration::dumper::Go;
 use crate::migration::hop::HopEvent;
 use crate::migration::hop_state::HopOrder;
 use crate::migration::recall;
 use crate::network::direct::Caller;
 use crate::processes::origin::Whole;
 use crate::processes::orphans::request_root;
-use crate::processes::placeholder::{Left, PlaceholderEvent};
+use crate::processes::placeholder::PlaceholderEvent;
 use crate::processes::proxies::Replies;
 
-mosix_runtime::enum_with_released_variants! {
-    /// Events of a guest task.
-    pub enum Event {
-        /// Message from home.
-        Home(ToHolder),
-        /// The connection to home is lost, with the reason.
-        LinkLost(String),
-        /// Message from the agent; `None`: it has ended.
-        Agent(Option<FromAgent>),
-        /// The guest accepts more input on this channel, in addition to what its agent asks for.
-        HasRoom {
-            /// The channel.
-            id: u16,
-            /// Additional credit.
-            bytes: u32,
-        },
-        /// Event of the move to this node.
-        Arrival(ArrivalEvent),
-        /// Event of a move from this node.
-        Hop(HopEvent),
-        /// Connection for home's packets.
-        Tunnel(Box<Stream>),
-        /// Event of a peer channel.
-        PeerChannel(PeerChannelEvent),
-        /// Direct connection from another guest of the same home, for packets.
-        Caller(Box<Caller>),
-        /// This node's policy wants the guest on another node.
-        Wish {
-            /// Number of the target node.
-            target: u32,
-            /// Admission request for the target.
-            request: Request,
-        },
-        /// This node's policy wants one of the guest's processes on another node.
-        WishPart {
-            /// Policy key of the process.
-            key: u64,
-            /// Its pid at home.
-            pid: i32,
-            /// Number of the target node.
-            target: u32,
-            /// Admission request for the target.
-            request: Request,
-        },
-        /// This node evicts the guest.
-        Evict {
-            /// Reason for users.
-            why: String,
-        },
-        /// One of the guest's processes is to be split off.
-        Whole(oneshot::Sender<Whole>),
-        /// Event of a split or of its placeholders.
-        Placeholders(PlaceholderEvent),
-        /// Home reports changes among its other processes.
-        Processes(ProcessNews, Replies),
-        /// Statistics for home.
-        Figures {
-            /// Total work: CPU seconds times speed.
-            work_s: f64,
-            /// Resident memory.
-            rss_bytes: u64,
-            /// Lag behind its fair share, in CPU seconds at speed 1.
-            lag_s: f64,
-        },
-        /// The guest waits in a call that needs its home, and cannot go there.
-        RecallFailed,
-        /// See [`ToAgent::OverdueRecall`].
-        OverdueRecall(bool),
-    }
-    released {
-        BodyStream(stream: Box<Stream>) => Self::Arrival(ArrivalEvent::BodyStream(stream)),
-        Body(result: Result<Carried, String>) => Self::from(BodyEvent::Received(result.map_err(from_text))),
-        Memory(order: MemoryOrder, reply: SyncSender<Result<u64, String>>) => Self::from(BodyEvent::Memory(order, reply)),
-        Timeout(state: DestinationState) => Self::Arrival(ArrivalEvent::Timeout(state)),
-        HopFreezes(go: Go) => Self::Hop(HopEvent::CriuReady(go)),
-        HopSettled(go: Go, result: Result<(), String>) => Self::Hop(HopEvent::Settled(go, result)),
-        HopStopped(go: Go) => Self::Hop(HopEvent::Stopped(go)),
-        HopDrained(go: Go, result: Result<(), String>) => Self::Hop(HopEvent::Drained(go, result)),
-        HopSent(sent: Box<Sent>) => Self::Hop(HopEvent::Sent(sent)),
-        HopDumped(result: Box<Result<Option<mosix_pages::Source>, String>>) => Self::Hop(HopEvent::ThreadExited(Box::new(result.map_err(from_text)))),
-        Placeholder(left: Left) => Self::from(PlaceholderEvent::Created(left)),
-        SplitEnded => Self::from(PlaceholderEvent::SplitEnded),
-        IsWatched { pid: i32, outer: i32, signal_queue: Arc<SignalQueue> } => Self::from(PlaceholderEvent::Reattached { pid, outer, signal_queue }),
-        Left { pid: i32, event: StubEvent } => Self::from(PlaceholderEvent::Stub { pid, event }),
-    }
+/// Events of a guest task.
+pub enum Event {
+    /// Message from home.
+    Home(ToHolder),
+    /// The connection to home is lost, with the reason.
+    LinkLost(String),
+    /// Message from the agent; `None`: it has ended.
+    Agent(Option<FromAgent>),
+    /// The guest accepts more input on this channel, in addition to what its agent asks for.
+    HasRoom {
+        /// The channel.
+        id: u16,
+        /// Additional credit.
+        bytes: u32,
+    },
+    /// Event of the move to this node.
+    Arrival(ArrivalEvent),
+    /// Event of a move from this node.
+    Hop(HopEvent),
+    /// Connection for home's packets.
+    Tunnel(Box<Stream>),
+    /// Event of a peer channel.
+    PeerChannel(PeerChannelEvent),
+    /// Direct connection from another guest of the same home, for packets.
+    Caller(Box<Caller>),
+    /// This node's policy wants the guest on another node.
+    Wish {
+        /// Number of the target node.
+        target: u32,
+        /// Admission request for the target.
+        request: Request,
+    },
+    /// This node's policy wants one of the guest's processes on another node.
+    WishPart {
+        /// Policy key of the process.
+        key: u64,
+        /// Its pid at home.
+        pid: i32,
+        /// Number of the target node.
+        target: u32,
+        /// Admission request for the target.
+        request: Request,
+    },
+    /// This node evicts the guest.
+    Evict {
+        /// Reason for users.
+        why: String,
+    },
+    /// One of the guest's processes is to be split off.
+    Whole(oneshot::Sender<Whole>),
+    /// Event of a split or of its placeholders.
+    Placeholders(PlaceholderEvent),
+    /// Home reports changes among its other processes.
+    Processes(ProcessNews, Replies),
+    /// Statistics for home.
+    Figures {
+        /// Total work: CPU seconds times speed.
+        work_s: f64,
+        /// Resident memory.
+        rss_bytes: u64,
+        /// Lag behind its fair share, in CPU seconds at speed 1.
+        lag_s: f64,
+    },
+    /// The guest waits in a call that needs its home, and cannot go there.
+    RecallFailed,
+    /// See [`ToAgent::OverdueRecall`].
+    OverdueRecall(bool),
 }
 
 impl From<ArrivalEvent> for Event {
@@ -151,7 +123,7 @@ impl From<PlaceholderEvent> for Event {
 impl GuestTask {
     pub(super) async fn dispatch(&mut self, event: Event) {
         let links = &self.links;
-        match event.current() {
+        match event {
             Event::Home(message) => self.on_home_message(message).await,
             // Home has released the group, and closes the link. The body must still become a placeholder.
             Event::LinkLost(_) if self.hop_state.release_waits() => {}
@@ -197,7 +169,6 @@ impl GuestTask {
             }
             Event::OverdueRecall(begins) => links.tell_agent(ToAgent::OverdueRecall(begins)).await,
             Event::RecallFailed => links.tell_agent(ToAgent::Stays).await,
-            _ => tracing::error!("a deprecated event was not converted"),
         }
     }
 
@@ -214,11 +185,10 @@ impl GuestTask {
             ToHolder::KeepsPackets { mark } => self.on_hop(HopEvent::PacketsHeld { mark }).await,
             ToHolder::Thaw => self.on_hop(HopEvent::Thaw).await,
             ToHolder::Release => self.on_hop(HopEvent::Release).await,
-            ToHolder::WishDone { key, target, why, refused, record } => {
+            ToHolder::WishDone { key, target, mut error } => {
                 let (node, target) = (self.group.node(), NodeId(target));
-                record.into_iter().for_each(|record| node.scheduler.heard(record));
+                error.record.take().into_iter().for_each(|record| node.scheduler.heard(*record));
                 self.requests.remove(key);
-                let error = failure(&node.name_of(target), why, refused);
                 node.scheduler.wish_is_declined(key.unwrap_or(self.group.id()), target, key.is_some(), error);
             }
             ToHolder::Join { id, number, to } => {
@@ -250,8 +220,7 @@ impl GuestTask {
             FromAgent::Memory(answer) => self.on_arrival(ArrivalEvent::MemoryAnswer(answer)).await,
             FromAgent::Prepared => self.on_arrival(ArrivalEvent::Restored).await,
             FromAgent::Running { inputs } => self.on_arrival(ArrivalEvent::Running { inputs }).await,
-            FromAgent::Filled => self.on_arrival(ArrivalEvent::Filled).await,
-            FromAgent::Failed { why, never_ran } => self.on_arrival(ArrivalEvent::Failed { error: from_text(why), never_ran }).await,
+            FromAgent::Failed { error, never_ran } => self.on_arrival(ArrivalEvent::Failed { error, never_ran }).await,
             FromAgent::Step(_) | FromAgent::Dumped | FromAgent::DumpFailed { .. } => self.on_hop(HopEvent::Progress(message)).await,
             FromAgent::Exited { pid, .. } => {
                 if pid == self.group.process.pid {
@@ -262,14 +231,10 @@ impl GuestTask {
                 }
                 self.links.tell_home(FromHolder::Agent(message)).await;
             }
-            FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
-                Some(Extension::Usage(here)) => {
-                    let earlier = self.group.attributes.take_earlier_usage(&self.group.freezer.members());
-                    self.links.tell_home(FromHolder::Agent(Extension::Usage(here + earlier).into())).await;
-                }
-                Some(news) if self.group.home_has(news.capability()) => self.links.tell_home(FromHolder::Agent(news.into())).await,
-                _ => {}
-            },
+            FromAgent::Usage(here) => {
+                let earlier = self.group.attributes.take_earlier_usage(&self.group.freezer.members());
+                self.links.tell_home(FromHolder::Agent(FromAgent::Usage(here + earlier))).await;
+            }
             FromAgent::Held(call) => {
                 let group = &self.group;
                 tokio::task::spawn_local(recall::run(group.node().clone(), group.home.clone(), group.stamp, call, self.events.clone()));

@@ -4,7 +4,6 @@
 //! with `EAGAIN`. The relay has descriptions of its own.
 
 use mosix_eligibility::hazards::is_node_js;
-use mosix_runtime::sys;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 /// `stub` stands for a process that has left for good. Errors mean that it has been killed.
@@ -14,7 +13,7 @@ pub(crate) fn restore(stub: i32) {
         return;
     }
     let pipes = (0..=libc::STDERR_FILENO).filter(|fd| link(&format!("fd/{fd}")).to_string_lossy().starts_with("pipe:"));
-    for pipe in pipes.filter_map(|fd| sys::take_descriptor(stub, fd).ok()) {
+    for pipe in pipes.filter_map(|fd| mosix_sys::sys::fd_of(stub, fd).ok()) {
         let _ = fcntl_getfl(&pipe).and_then(|flags| fcntl_setfl(&pipe, flags - OFlags::NONBLOCK));
     }
 }

@@ -3,7 +3,6 @@
 
 use std::rc::Rc;
 
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{FromAgent, ToAgent};
 use mosix_protocol::peer::{FromHolder, ToHolder};
 use mosix_runtime::shortcut::Shortcut;
@@ -23,7 +22,7 @@ pub(crate) struct Direct {
     pub(super) outputs: Rc<Outputs>,
     pub(super) flow_control: Rc<FlowControl>,
     pub(crate) stubs: Stubs,
-    /// The source of stamps, if the holder understands them.
+    /// The source of stamps.
     pub(super) files: Option<Rc<Served>>,
 }
 
@@ -43,7 +42,7 @@ impl Direct {
         if self.flow_control.take_has_output() {
             files.calls().note(id);
         }
-        self.holder.send_stamped(Extension::Stamp(id, stamp), &input);
+        self.holder.send_stamped(ToAgent::Stamp(id, stamp), &input);
     }
 
     /// Writes output of the guest. Returns what the deputy has to handle: any other message, or the rest of the data.

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use mosix_protocol::agent::descriptors::{AgentEnd, UNCARRIED};
 use mosix_protocol::agent::{HeldCall, Socket as Kind, ToAgent};
-use mosix_runtime::sys;
 use nix::sys::socket::UnixCredentials;
 use tokio::task::JoinHandle;
 
@@ -159,7 +158,7 @@ impl DeputyTask {
 }
 
 fn open(AgentEnd { pid, fd, inode }: AgentEnd) -> Option<File> {
-    sys::take_descriptor(pid, fd).ok().map(File::from).filter(|end| end.metadata().is_ok_and(|found| found.ino() == inode))
+    mosix_sys::sys::fd_of(pid, fd).ok().map(File::from).filter(|end| end.metadata().is_ok_and(|found| found.ino() == inode))
 }
 
 /// Moves the data up to the next descriptors, and their message.

@@ -221,7 +221,7 @@ fn is_open_to_all(place: &Path) -> io::Result<bool> {
 }
 
 fn take_socket(end: Descriptor) -> Result<OwnedFd> {
-    let socket = sys::take_descriptor(end.pid, end.fd).context("cannot share a socket with the process")?;
+    let socket = mosix_sys::sys::fd_of(end.pid, end.fd).context("cannot share a socket with the process")?;
     if getsockopt(&socket, sockopt::PassCred)? {
         bail!(
             "descriptor {} is a Unix socket that requests sender credentials (SO_PASSCRED): this version cannot provide them on another node",

@@ -114,7 +114,7 @@ impl Channels {
             None if channel.kind == ChannelKind::PipeIn => Direction::Input,
             None => Direction::Output,
         };
-        ChannelSpec { id: channel.id, direction, key: self.key(channel), place: None, is_file: false }
+        ChannelSpec { id: channel.id, direction, key: self.key(channel), place: None }
     }
 
     /// The guest has a new holder, which has these keys, and knows neither the terminal nor the peer channels.

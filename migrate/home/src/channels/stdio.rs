@@ -87,7 +87,7 @@ impl Stdio {
         let owner = (plan.root.pid, plan.root.uid, plan.root.gid);
         stdio.owner = Some(owner);
         plan.channels.iter().try_for_each(|channel| stdio.connect(channel, owner))?;
-        for (id, place) in (FIRST_PLACE..mosix_protocol::agent::extension::CHANNEL).zip(places) {
+        for (id, place) in (FIRST_PLACE..TERMINAL).zip(places) {
             // Some paths may not exist on this node.
             if let Ok(socket) = Socket::to_place(place, owner) {
                 stdio.add_socket(id, socket);
@@ -208,7 +208,7 @@ impl Stdio {
     pub(crate) fn places(&self) -> Vec<ChannelSpec> {
         let spec = |(id, place): (&u16, &PathBuf)| {
             let (direction, place) = (Direction::Both(self.socket(*id)?), Some(place.to_str()?.to_owned()));
-            Some(ChannelSpec { id: *id, direction, key: String::new(), place, is_file: false })
+            Some(ChannelSpec { id: *id, direction, key: String::new(), place })
         };
         self.places.iter().filter_map(spec).collect()
     }

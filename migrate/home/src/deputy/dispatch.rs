@@ -2,8 +2,8 @@
 
 use mosix_commit::{Event as On, Input, MigrationId, State};
 use mosix_model::NodeId;
-use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{FromAgent, ToAgent};
+use mosix_protocol::local::{Cause, MoveError};
 use mosix_protocol::peer::{FromHolder, Share, ToHolder};
 
 use super::{DeputyTask, Event};
@@ -35,7 +35,6 @@ impl DeputyTask {
                 }
             }
             Event::Stop => self.cancel_or_lose("this home's shim is exiting").await,
-            _ => tracing::error!("the inbox has not converted a deprecated event"),
         }
     }
 
@@ -52,12 +51,13 @@ impl DeputyTask {
                 self.node.scheduler.heard(record);
                 self.step(migration_id, On::Accepted).await;
             }
-            FromHolder::Refused { why, record } => {
+            FromHolder::Refused { error, record } => {
                 self.node.scheduler.heard(record.clone());
                 if let Some(migration) = &mut self.migration {
                     migration.refused(record);
                 }
-                let why = self.note_failure(migration_id, why, true);
+                let cause = if error.cause == Cause::Failed { Cause::Refused } else { error.cause };
+                let why = self.note_failure(migration_id, MoveError { cause, ..error });
                 self.step(migration_id, On::Refused { why }).await;
             }
             FromHolder::Prepared => self.destination_prepared(migration_id).await,
@@ -68,9 +68,9 @@ impl DeputyTask {
                 self.step(migration_id, On::Done).await;
             }
             FromHolder::Lost { why } => self.step(migration_id, On::Lost { why }).await,
-            FromHolder::Failed { why } => self.destination_failed(migration_id, why).await,
-            FromHolder::NeverRan { why } => {
-                let why = self.note_failure(migration_id, why, false);
+            FromHolder::Failed { error } => self.destination_failed(migration_id, error).await,
+            FromHolder::NeverRan { error } => {
+                let why = self.note_failure(migration_id, error);
                 self.step(migration_id, On::NeverRan { why }).await;
             }
             FromHolder::Unknown => self.step(migration_id, On::Unknown).await,
@@ -101,8 +101,8 @@ impl DeputyTask {
                 }
             }
             FromHolder::Dumped { frozen_us, downtime } => self.holder_dumped(frozen_us, downtime).await,
-            FromHolder::DumpFailed { why } => {
-                let why = self.note_failure(current, why, false);
+            FromHolder::DumpFailed { error } => {
+                let why = self.note_failure(current, error);
                 self.step(current, On::DumpFailed { why }).await;
             }
             FromHolder::Thawed => self.step(current, On::Thawed).await,
@@ -142,14 +142,11 @@ impl DeputyTask {
         let stubs_are_pending = self.machine.state() == State::Releasing && self.body.is_some();
         let Some(news) = (if stubs_are_pending { self.members.defer_report(news) } else { Some(news) }) else { return };
         match news {
-            FromAgent::Data { id: extension::CHANNEL, bytes } => match Extension::decode(&bytes) {
-                Some(Extension::Usage(usage)) => self.report_usage(usage).await,
-                Some(Extension::Lookup(service)) => self.accept_client(service.listener()),
-                Some(Extension::Idle) => self.files.served().into_iter().for_each(|served| served.park(&self.home.seats)),
-                Some(Extension::Runs(pid)) => self.child_runs(pid).await,
-                Some(Extension::Stopped(pid)) => self.child_stopped(pid),
-                _ => {}
-            },
+            FromAgent::Usage(usage) => self.report_usage(usage).await,
+            FromAgent::Lookup(service) => self.accept_client(service.listener()),
+            FromAgent::Idle => self.files.served().into_iter().for_each(|served| served.park(&self.home.seats)),
+            FromAgent::ChildRuns(pid) => self.child_runs(pid).await,
+            FromAgent::ChildStopped(pid) => self.child_stopped(pid),
             FromAgent::Data { id, bytes } => self.write_output(id, bytes),
             FromAgent::Listens { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.listen(id)),
             FromAgent::WroteAll { id } => self.channels.stdio_mut().into_iter().for_each(|stdio| stdio.writers.end_output(id)),
@@ -187,7 +184,6 @@ impl DeputyTask {
             FromAgent::Ready { .. }
             | FromAgent::Prepared
             | FromAgent::Running { .. }
-            | FromAgent::Filled
             | FromAgent::ExitIsDue { .. }
             | FromAgent::Took { .. }
             | FromAgent::Failed { .. }
@@ -198,8 +194,6 @@ impl DeputyTask {
             | FromAgent::Held(_)
             | FromAgent::Kill(_)
             | FromAgent::Sent(_) => tracing::warn!("a message that is meant for the holder's shim only"),
-            #[allow(deprecated)]
-            FromAgent::Lends(_) | FromAgent::Recalls => {}
         }
     }
 }

@@ -33,7 +33,7 @@ impl Inbox {
                 None => self.queue.recv().await?,
             };
             if !from_agent(&event).is_some_and(|news| self.is_obsolete(news, root)) {
-                return Some(event.current());
+                return Some(event);
             }
         }
     }

@@ -19,7 +19,6 @@ use mosix_protocol::agent::container::Container;
 use mosix_runtime::Node;
 use mosix_runtime::watched::Watched;
 use mosix_sys::keeper::Carried;
-use mosix_wire::capabilities::Capability;
 use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
@@ -82,8 +81,7 @@ pub(crate) async fn run(
     let _needed = task.node.needed.clone();
     while !task.over {
         shortcut.open(task.direct().filter(|_| !inbox.has_read_ahead()));
-        let marked =
-            task.holder.link().filter(|link| task.machine.at_rest() && task.body.is_none() && link.capabilities().has(Capability::Marks));
+        let marked = task.holder.link().filter(|_| task.machine.at_rest() && task.body.is_none());
         task.collector.follow(marked.map(|link| (&link.messages, link.epoch)));
         let is_behind = task.holder.link().is_some_and(Link::is_behind);
         tokio::select! {
@@ -179,7 +177,7 @@ impl DeputyTask {
         let is_steady = self.machine.has_settled() && self.body.is_none() && !self.members.has_deferred_reports();
         let link = self.holder.link().filter(|_| is_steady)?;
         let direct = self.channels.direct(link.messages.clone(), Stubs::new(self.plan.root.pid, &self.members))?;
-        Some(direct.with_stamps(self.files.served().filter(|_| link.capabilities().has(Capability::Stamps)).cloned()))
+        Some(direct.with_stamps(self.files.served().cloned()))
     }
 
     /// The order of the current move, until it is answered.

@@ -96,7 +96,7 @@ pub(super) async fn serve(
     let ((answers, queue), open) = (mpsc::channel(MAX_OPEN), Arc::new(Semaphore::new(MAX_OPEN)));
     let writing = spawn_local(environment.clone().write(writer, queue));
     let (mut contents, mut fragments) = (CachedContents::default(), Fragments::default());
-    while let Ok(Request { id, job: number, step, .. }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
+    while let Ok(Request { id, job: number, step }) = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await {
         let Ok(permit) = open.clone().acquire_owned().await else { break };
         let (job, answers) = (environment.jobs.borrow().get(&number).cloned(), answers.clone());
         let answer = async move |result, reveals| {
@@ -144,7 +144,6 @@ pub(super) async fn serve(
                     answer(Ok(Done::Nothing), false).await;
                 });
             }
-            _ => break,
         }
     }
     environment.jobs.take().into_values().for_each(|job| job.end());

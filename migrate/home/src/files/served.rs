@@ -18,12 +18,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
-use mosix_files::environment::STREAM;
 use mosix_files::memory::MemoryCall;
-use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, NEXT_JOB, NO_FILE, Owner, UserCall, Versions};
+use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;
 use mosix_files::{Answer, Ask, Fragments, What, execute, is_same_file};
-use mosix_protocol::agent::extension::Stamp;
+use mosix_protocol::agent::Stamp;
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::deferred_drop::{CLOSING, Shared};
 pub use mosix_runtime::shared_connections::Connection;
@@ -108,7 +107,7 @@ impl Served {
             if let ChannelKind::Served { stream, access, cached, write_behind, .. } = channel.kind {
                 let io = if stream { open_stream(channel, access)? } else { take(channel)? };
                 let ends = RefCell::new(channel.fds.clone());
-                let own = |end: Descriptor| sys::take_descriptor(end.pid, end.fd).context("cannot share a pipe with the process");
+                let own = |end: Descriptor| mosix_sys::sys::fd_of(end.pid, end.fd).context("cannot share a pipe with the process");
                 let hung_up = if stream { any_of(&channel.fds, own).ok().map(File::from).filter(has_hung_up) } else { None };
                 let (is_lost, proxies) = Default::default();
                 let description = Description { io, ends, cached, write_behind, is_lost, proxies, hung_up };
@@ -267,7 +266,7 @@ impl Served {
         let (trees, delegations) = (self.trees.connected(peer.clone(), arrival), Rc::new(Delegations::default()));
         let mut first: Option<Ask> = frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await.ok();
         match first {
-            Some(Ask { file: STREAM, .. }) => {
+            Some(Ask { what: What::Environment, .. }) => {
                 drop(trees);
                 return super::environment::serve(home, self, (peer, arrival), reader, writer).await;
             }
@@ -284,7 +283,7 @@ impl Served {
             async || if let Some(first) = first.take() { Ok(first) } else { frame::read_frame(&mut reader, MAX_MESSAGE_BYTES).await };
         while let Ok(Ok(ask)) = next().await.map(|ask| fragments.join(ask)) {
             let Some(Ask { id, file, what }) = ask else { continue };
-            if file == NEXT_JOB {
+            if what == What::NextJob {
                 let Some(next) = trees.next_job.take().upgrade() else { break };
                 if next.trees.adopt(&trees).await.is_err() || answers.send((Answer { id, result: Ok(Done::Nothing) }, false)).await.is_err()
                 {
@@ -368,7 +367,6 @@ impl Served {
                 };
                 self.trees.caller_for(trees).call_served(user, copy.map_err(|_| libc::ENFILE)?, call).await
             }
-            What::Poll if file == NO_FILE => Ok(Done::Nothing),
             What::Delegation(in_tree, step) => {
                 let locked = match in_tree {
                     Some((user, handle)) => LockedFile::InTree(trees.clone(), user, handle),
@@ -587,7 +585,7 @@ async fn lock_by_proxy(description: &Description, file: &Shared<File>, pid: i32,
 }
 
 fn take(channel: &Channel) -> Result<Io> {
-    let take = |end: Descriptor| checked(channel, sys::take_descriptor(end.pid, end.fd).context("cannot share a file with the process")?);
+    let take = |end: Descriptor| checked(channel, mosix_sys::sys::fd_of(end.pid, end.fd).context("cannot share a file with the process")?);
     Ok(Io::File(Shared::awaited(File::from(any_of(&channel.fds, take)?), CLOSING)))
 }
 

@@ -50,8 +50,10 @@ pub(crate) async fn follow(home: &Home, group: u64, holder: &str) -> Result<Infa
     let stubs: Vec<i32> =
         home.deputies.borrow().iter().filter(|(_, deputy)| deputy.info.borrow().group == group).map(|(pid, _)| *pid).collect();
     for pid in stubs {
-        let mut changes = ShownFiles::default();
-        changes.closed = procfs::fds(pid).unwrap_or_default().into_iter().filter(|fd| ShownFiles::has(pid, *fd)).collect();
+        let changes = ShownFiles {
+            closed: procfs::fds(pid).unwrap_or_default().into_iter().filter(|fd| ShownFiles::has(pid, *fd)).collect(),
+            ..ShownFiles::default()
+        };
         if let Some(deputy) = handle_of(home, pid).filter(|_| !changes.closed.is_empty()) {
             let _ = deputy.send(Event::File(FileEvent::Show(pid, Box::new(changes), oneshot::channel().0))).await;
         }
@@ -116,10 +118,12 @@ fn compare(used: &UsedFiles, served: &[PathBuf]) -> (ShownFiles, bool) {
         fds.iter().filter(|(fd, _)| ShownFiles::has(used.pid, *fd)).partition(|(_, path)| wanted.contains(path));
     let missing = wanted.iter().filter(|path| fds.iter().all(|(_, open)| open != *path) && is_local_file(path));
 
-    let mut changes = ShownFiles::default();
-    changes.closed = closed.into_iter().map(|(fd, _)| *fd).collect();
-    changes.opened = missing.take(ShownFiles::FDS.len() - kept.len()).cloned().collect();
-    changes.directory = Some(path(&used.directory)).filter(|new| *new != target("cwd") && is_homes(new) && new.is_dir());
+    let mut changes = ShownFiles {
+        closed: closed.into_iter().map(|(fd, _)| *fd).collect(),
+        opened: missing.take(ShownFiles::FDS.len() - kept.len()).cloned().collect(),
+        directory: Some(path(&used.directory)).filter(|new| *new != target("cwd") && is_homes(new) && new.is_dir()),
+        ..ShownFiles::default()
+    };
     // Only for a served file can home make the guest wait for the exit of the stub, before the guest overwrites the program.
     let (old, is_served) = (target("exe"), |program: &Path| home_trees::contain(served, program));
     let is_shown = |new: &Path| is_served(new) || is_served(&old) && class_of(new, libc::S_IFREG) == Class::Identical;

@@ -30,7 +30,7 @@ use mosix_sys::procfs::highest_thread;
 use mosix_transfer::failure::{FirstError, classify};
 use mosix_transfer::far::Far;
 use mosix_transfer::files;
-use mosix_transfer::send::{DumpStage, Dumper, Pages, Parcel, Sent, send_with_far};
+use mosix_transfer::send::{DumpStage, Dumper, Pages, Parcel, Sent, send};
 use mosix_wire::blocking::BlockingStream;
 use mosix_wire::tls::Tls;
 use tokio::sync::{Notify, mpsc};
@@ -128,7 +128,7 @@ impl Body {
         let body = self.clone();
         let sending = mosix_transfer::in_thread(move || {
             let mut dumper = SourceDumper { body: &body, dir: &parcel.dir.clone() };
-            send_with_far(parcel, &far, &mut dumper, &StillAsPlanned::new(&body), &mut |sent| announce(sent))
+            send(parcel, &far, &mut dumper, &StillAsPlanned::new(&body), &mut |sent| announce(sent))
         });
         tokio::pin!(sending);
         let result = tokio::select! {
@@ -224,7 +224,7 @@ impl Body {
             member(pid, &signals, owner.unwrap_or(signal_queue).clone())
         };
         let stubs = watcher.stubs()?;
-        watcher.adopt_with_memory(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;
+        watcher.adopt_group(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;
         *lock(&self.masks) = SignalMasks::default();
         self.stubs.confirm(events);
         self.put_back();

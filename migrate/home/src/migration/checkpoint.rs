@@ -14,6 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail};
+use mosix_api::checkpoint::{Checkpoint, VERSION};
 use mosix_criu::images::messages::RegFile;
 use mosix_criu::images::written::{self, path_of};
 use mosix_model::Request;
@@ -22,7 +23,6 @@ use mosix_runtime::sys::memory_bytes;
 use mosix_transfer::checkpoint::complete;
 use mosix_transfer::failure::classify;
 use mosix_transfer::room;
-use mosix_wire::checkpoint::{Checkpoint, VERSION};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
@@ -135,7 +135,7 @@ async fn save_now(home: &Rc<Home>, pid: i32, (dir, staged): (&Path, PathBuf), re
         processes: Vec::new(),
         bytes: 0,
         shell_job: false,
-        criu: home.node.criu.path().to_owned(),
+        criu: home.node.config.criu().unwrap_or_default(),
         files: Vec::new(),
         lease_ms: home.node.config.timing.lease_ms,
     };

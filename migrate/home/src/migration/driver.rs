@@ -6,7 +6,6 @@ use std::time::Duration;
 use mosix_commit::{Event as On, Input, MigrationId, Sequencer, State};
 use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::{FromHolder, Opening};
-use mosix_transfer::failure::failure;
 
 use super::link::LinkNews;
 use super::{Migration, MigrationEvent};
@@ -77,10 +76,8 @@ impl DeputyTask {
         }
     }
 
-    /// Decodes the reason why another node has failed or `refused` the move, and returns its text for the state machine.
-    pub(crate) fn note_failure(&mut self, migration_id: MigrationId, why: String, refused: bool) -> String {
-        let destination = self.order().map(|order| self.node.name_of(order.target)).unwrap_or_default();
-        let error = failure(&destination, why, refused);
+    /// Keeps the error of another node, and returns its text for the state machine.
+    pub(crate) fn note_failure(&mut self, migration_id: MigrationId, error: MoveError) -> String {
         match self.migration.as_mut().filter(|migration| migration.id() == migration_id) {
             Some(migration) => migration.failed(error),
             None => error.why,
@@ -96,12 +93,12 @@ impl DeputyTask {
     }
 
     /// The destination has no copy, and will make none.
-    pub(crate) async fn destination_failed(&mut self, migration_id: MigrationId, why: String) {
+    pub(crate) async fn destination_failed(&mut self, migration_id: MigrationId, error: MoveError) {
         // After an earlier abort, the source may have resumed before the images of a checkpoint were complete.
         if migration_id == self.machine.migration_id() && matches!(self.machine.state(), State::Accepted | State::Frozen) {
             self.migration.iter_mut().for_each(Migration::destination_failed);
         }
-        let why = self.note_failure(migration_id, why, false);
+        let why = self.note_failure(migration_id, error);
         self.step(migration_id, On::Failed { why }).await;
     }
 
@@ -197,7 +194,7 @@ impl DeputyTask {
                 Ok(()) => Event::Link(
                     stamp,
                     LinkNews::Message(FromHolder::NeverRan {
-                        why: MoveError::failed(format!("the link to {target} was lost for a while")).encode(),
+                        error: MoveError::failed(format!("the link to {target} was lost for a while")),
                     }),
                 ),
                 Err(_) => Event::Migration(MigrationEvent::Fenced(stamp)),

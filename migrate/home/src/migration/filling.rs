@@ -1,11 +1,11 @@
 //! Home's part of a [post-copy](mosix_transfer::postcopy): the move is answered when the guest has all its pages. If home is the source, the
 //! stubs keep these pages until then.
 
+use mosix_api::control::PostCopy;
 use mosix_protocol::local::MoveError;
 use mosix_runtime::stubs;
 use mosix_stub::KeptMemory;
 use mosix_transfer::postcopy::{Supplier, Supply};
-use mosix_wire::control::PostCopy;
 
 use super::outcome::Arrived;
 use crate::deputy::DeputyTask;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use mosix_commit::MigrationId;
 use mosix_protocol::agent::Tree;
 use mosix_protocol::agent::container::Container;
@@ -16,8 +16,7 @@ use mosix_protocol::subject::Subject;
 use mosix_runtime::pulse::Pulse;
 use mosix_runtime::shared_connections::{self, Connection, Route};
 use mosix_runtime::shortcut::Shortcut;
-use mosix_runtime::{Node, peers, trees};
-use mosix_wire::capabilities::{Capabilities, Capability};
+use mosix_runtime::{Node, trees};
 use mosix_wire::frame;
 use mosix_wire::tls::{PeerName, Stream};
 use tokio::io::ReadHalf;
@@ -50,15 +49,8 @@ pub enum LinkNews {
 pub(crate) struct Link {
     pub(crate) epoch: u32,
     pub(crate) messages: Rc<Downlink>,
-    /// Empty until the link is open.
-    holder: Rc<Cell<Negotiated>>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Negotiated {
-    capabilities: Capabilities,
     /// The holder has got the [`Placement`].
-    has_placement: bool,
+    has_sent_placement: Rc<Cell<bool>>,
 }
 
 impl Link {
@@ -74,10 +66,10 @@ impl Link {
     ) -> Self {
         let (messages, queue) = channel();
         let (stamp, lease) = (offer.stamp, offer.lease);
-        let (home, holder) = (home.clone(), Rc::default());
-        let negotiated = Rc::clone(&holder);
+        let (home, has_sent_placement) = (home.clone(), Rc::default());
+        let has_sent = Rc::clone(&has_sent_placement);
         tokio::task::spawn_local(async move {
-            let why = match connect(&home, &target, subject, (offer, placement), &negotiated).await {
+            let why = match connect(&home, &target, subject, (offer, placement), &has_sent).await {
                 Ok((stream, _route)) => {
                     let pulse = home.node.shared_connections.pulse(&target, stamp.group);
                     relay(stream, stamp, (lease, pulse), queue, &events, &shortcut).await
@@ -89,7 +81,7 @@ impl Link {
             };
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages: Downlink::new(messages), holder }
+        Self { epoch: stamp.epoch, messages: Downlink::new(messages), has_sent_placement }
     }
 
     /// Creates a link over an existing stream to a node that already holds the group.
@@ -101,7 +93,7 @@ impl Link {
             let why = relay(Box::new(stream), stamp, (lease, Pulse::default()), queue, &events, &shortcut).await;
             let _ = events.send(Event::Link(stamp, LinkNews::Lost { why })).await;
         });
-        Self { epoch: stamp.epoch, messages: Downlink::new(messages), holder: Rc::default() }
+        Self { epoch: stamp.epoch, messages: Downlink::new(messages), has_sent_placement: Rc::default() }
     }
 
     /// Returns a sender for tasks that outlive the borrow of the link.
@@ -110,17 +102,11 @@ impl Link {
     }
 
     pub(crate) fn send(&self, message: ToHolder) {
-        if peers::understands(self.capabilities(), &message) {
-            self.messages.send(&message);
-        }
-    }
-
-    pub(crate) fn capabilities(&self) -> Capabilities {
-        self.holder.get().capabilities
+        self.messages.send(&message);
     }
 
     pub(crate) fn has_sent_placement(&self) -> bool {
-        self.holder.get().has_placement
+        self.has_sent_placement.get()
     }
 
     /// Whether the backlog of unsent messages is long.
@@ -142,12 +128,12 @@ async fn connect(
     target: &str,
     subject: Subject,
     (mut offer, mut placement): (Offer, Placement),
-    holder: &Cell<Negotiated>,
+    has_sent_placement: &Cell<bool>,
 ) -> Result<(Box<dyn Connection>, Option<Rc<Route>>)> {
     let (node, group) = (&home.node, offer.stamp.group);
     node.shared_connections.remove_route(target, group);
     if let Some(container) = Container::among(&offer.process.names)?.filter(|_| target != node.identity.name()) {
-        return Ok((Box::new(offer_container(node, target, offer, &container, holder).await?), None));
+        return Ok((Box::new(offer_container(node, target, offer, &container).await?), None));
     }
     let mounts = placement.unstarted.as_ref().and_then(|_| mosix_sys::procfs::mountinfo("self").ok());
     placement.trees = mounts.as_ref().and_then(|mounts| home.recent_trees.get(target, mounts, Instant::now()));
@@ -157,35 +143,27 @@ async fn connect(
     let shared = match (subject, node.id_of(target)) {
         (Subject::Burst(burst), Some(id)) if id != node.id() => {
             let peer = PeerName { name: target.to_owned(), id: id.0 };
-            let needed = if placement.sharing.is_balanced { Capability::Environments } else { Capability::SharedConnections };
-            shared_connections::open_offer_if(needed, node, peer, (burst, group), connect_to_shim(node, target, subject, group)).await?
+            shared_connections::open_offer(node, peer, (burst, group), connect_to_shim(node, target, subject, group)).await?
         }
         _ => None,
     };
     let connecting;
     let (mut stream, route, trees): (Box<dyn Connection>, _, _) = if let Some((mut stream, route)) = shared {
         connecting = started.elapsed();
-        let has_placement = route.capabilities().has(Capability::Placements);
-        holder.set(Negotiated { capabilities: route.capabilities(), has_placement });
-        if has_placement {
-            frame::write_frame(&mut stream, &placement).await?;
-        }
-        if route.capabilities().has(Capability::Environments) {
-            frame::write_frame(&mut stream, &placement.sharing).await?;
-        }
-        let trees = match placement.trees.filter(|_| has_placement) {
+        has_sent_placement.set(true);
+        frame::write_frame(&mut stream, &placement).await?;
+        let trees = match placement.trees {
             Some(_) => None,
-            None => trees::compare_shared(node, &home.trees, target, &mut stream, own().await?).await?,
+            None => trees::compare(node, &home.trees, target, &mut stream, own().await?).await?,
         };
-        if let Some((mounts, trees)) = mounts.zip(trees.clone()).filter(|_| has_placement) {
+        if let Some((mounts, trees)) = mounts.zip(trees.clone()) {
             home.recent_trees.insert(target, mounts, trees, Instant::now());
         }
         (Box::new(stream), Some(route), trees)
     } else {
-        let stream = connect_to_shim(node, target, if placement.sharing.is_balanced { Subject::Offer } else { subject }, group).await?;
+        let mut stream = connect_to_shim(node, target, if placement.sharing.is_balanced { Subject::Offer } else { subject }, group).await?;
         connecting = started.elapsed();
-        let (stream, trees) = trees::compare(node, &home.trees, target, stream, own().await?).await?;
-        holder.set(Negotiated { capabilities: Capabilities::of(&stream), has_placement: false });
+        let trees = trees::compare(node, &home.trees, target, &mut stream, own().await?).await?;
         (Box::new(stream), None, trees)
     };
     // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.
@@ -200,11 +178,9 @@ async fn connect(
 }
 
 /// A container shares no directory with its holder, so none is compared.
-async fn offer_container(node: &Node, target: &str, mut offer: Offer, container: &Container, holder: &Cell<Negotiated>) -> Result<Stream> {
+async fn offer_container(node: &Node, target: &str, mut offer: Offer, container: &Container) -> Result<Stream> {
     let mut stream = connect_to_shim(node, target, Subject::Offer, offer.stamp.group).await?;
-    let (capabilities, started) = (Capabilities::of(&stream), Instant::now());
-    ensure!(capabilities.has(Capability::Containers), "{target} is too old for a process in a container: update it");
-    holder.set(Negotiated { capabilities, has_placement: false });
+    let started = Instant::now();
     frame::write_frame(&mut stream, &Opening::Trees(Vec::new())).await?;
     let marks = frame::read_frame::<Vec<TreeMark>>(&mut stream, MAX_MESSAGE_BYTES);
     tokio::time::timeout(node.config.connect_timeout(), marks).await.with_context(|| format!("{target} does not answer"))??;

@@ -2,7 +2,6 @@
 
 use mosix_eligibility::eligible::ChannelKind;
 use mosix_eligibility::judging::parent_of;
-use mosix_files::protocol::{CACHED, IN_HOME_TREE, WRITE_BEHIND};
 use mosix_protocol::agent::{ServedSpec, TtySpec, Window};
 use mosix_protocol::clock::Clocks;
 use mosix_protocol::peer::{Offer, Process, Share};
@@ -24,14 +23,7 @@ impl DeputyTask {
             match channel.kind {
                 ChannelKind::Served { stream, access, cached, write_behind, .. } => {
                     let in_home_tree = cached && goes_home && self.files.served().is_some_and(|served| served.is_in_tree(id));
-                    let marks = [(cached, CACHED), (write_behind, WRITE_BEHIND), (in_home_tree, IN_HOME_TREE)];
-                    let marks = marks.into_iter().filter(|(is_so, _)| *is_so);
-                    served.push(ServedSpec {
-                        id,
-                        key: self.channels.key(channel),
-                        stream,
-                        access: marks.fold(access, |access, (_, mark)| access | mark),
-                    });
+                    served.push(ServedSpec { id, key: self.channels.key(channel), stream, access, cached, write_behind, in_home_tree });
                 }
                 ChannelKind::Listener(_) | ChannelKind::Datagrams => {}
                 _ => channels.push(self.channels.spec(channel)),

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Instant;
 
+use mosix_api::control::Moved;
 use mosix_model::{NodeId, Request};
 use mosix_protocol::local::MoveError;
-use mosix_wire::control::Moved;
 use tokio::sync::{mpsc, oneshot};
 
 use super::checkpoint::Staging;

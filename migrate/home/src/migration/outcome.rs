@@ -1,12 +1,12 @@
 //! Handling of the outcome of a move.
 
+use mosix_api::control::{MemoryMode, Moved};
+use mosix_api::events::{Move, What};
 use mosix_commit::Report;
 use mosix_model::NodeId;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{FromShim, Moment, MoveError, Took};
 use mosix_runtime::sys::has_ended;
-use mosix_wire::control::{MemoryMode, Moved};
-use mosix_wire::events::{Move, What};
 
 use super::state::Arrival;
 use super::{Migration, MigrationEvent};
@@ -105,7 +105,7 @@ impl DeputyTask {
         let error = self.migration.as_mut().filter(|_| !is_gone).map_or_else(|| MoveError::gone(&why), |it| it.abort_error(why.clone()));
         if let Some(order) = self.fall_back(&error) {
             let of = self.movement(&order, self.info.borrow().node);
-            self.node.scheduler.record(0, What::MoveFailed { of, error: format!("{}{why}", mosix_wire::words::GUEST_INSTEAD) });
+            self.node.scheduler.record(0, What::MoveFailed { of, error: format!("{}{why}", mosix_api::words::GUEST_INSTEAD) });
             let events = self.events.clone();
             tokio::task::spawn_local(async move { events.send(Event::Migration(MigrationEvent::Ordered(order))).await });
         } else if !self.order().is_some_and(MoveOrder::is_checkpoint) {

@@ -1,6 +1,5 @@
 //! Messages that the guest cannot receive at the moment. They are kept for its next holder.
 
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
 use mosix_runtime::signal_queue::FIRST_REAL_TIME;
 
@@ -48,7 +47,7 @@ impl PendingMessages {
     pub(super) fn take_back(&mut self, order: ToAgent, channels: usize) -> bool {
         let bytes = match &order {
             // It means nothing to the next holder, and has taken no credit.
-            _ if matches!(Extension::of(&order), Some(Extension::Stamp(..) | Extension::Mark(_))) => return true,
+            ToAgent::Stamp(..) | ToAgent::Mark(_) => return true,
             ToAgent::Data { bytes, .. } => message_cost(bytes.len()),
             _ => message_cost(0),
         };
@@ -72,7 +71,7 @@ impl PendingMessages {
 }
 
 fn is_sender(order: &ToAgent) -> bool {
-    matches!(Extension::of(order), Some(Extension::Sender { .. }))
+    matches!(order, ToAgent::Sender { .. })
 }
 
 impl IntoIterator for PendingMessages {

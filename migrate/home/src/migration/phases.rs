@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mosix_api::control::Downtime;
+use mosix_api::events::What;
 use mosix_commit::{Action, DestinationEvent, Event as On, Input, MigrationId, Record, Step};
 use mosix_eligibility::eligible::Member;
-use mosix_exec::Exec;
 use mosix_files::trees::Rights;
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::{Cause, MoveError};
@@ -14,12 +15,11 @@ use mosix_protocol::placement::Placement;
 use mosix_protocol::subject;
 use mosix_runtime::same_files::{expect, files_of_plan, files_of_unstarted};
 use mosix_sys::fail_point::FailPoint;
+use mosix_transfer::exec::Exec;
 use mosix_transfer::failure::classify;
 use mosix_transfer::far::Far;
 use mosix_transfer::postcopy::{Route, Supplier};
 use mosix_transfer::{in_thread, room};
-use mosix_wire::control::Downtime;
-use mosix_wire::events::What;
 use tracing::Instrument;
 
 use super::link::Link;
@@ -332,7 +332,6 @@ impl DeputyTask {
         }
         let killed = if self.splits.is_splitting() { self.take_over().await } else { Vec::new() };
         let previous = self.holder.replace_link(self.migration.as_mut().and_then(Migration::take_link));
-        self.info.borrow_mut().holder = self.holder.link().map(|link| link.capabilities()).unwrap_or_default();
         if self.body.is_some() {
             return None;
         }

@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
+use mosix_api::control::Moved;
 use mosix_eligibility::judging::parent_of;
 use mosix_eligibility::program::Program;
 use mosix_protocol::agent::HeldCall;
 use mosix_protocol::local::{Cause, FromShim, MoveError};
 use mosix_protocol::peer::Opening;
 use mosix_runtime::Node;
-use mosix_wire::control::Moved;
 use tokio::sync::{mpsc, oneshot};
 
 use super::order::Goal;

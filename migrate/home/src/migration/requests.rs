@@ -25,13 +25,7 @@ impl DeputyTask {
             let refused = error.cause == Cause::Refused;
             let why = format!("{} requested a move to {}: {}", node.name_of(from), node.name_of(target), error.why);
             node.scheduler.note(if refused { "refused" } else { "stays" }, pid, why);
-            messages.send(&ToHolder::WishDone {
-                key: None,
-                target: target.0,
-                why: error.encode(),
-                refused,
-                record: error.record.map(|record| *record),
-            });
+            messages.send(&ToHolder::WishDone { key: None, target: target.0, error });
         });
     }
 

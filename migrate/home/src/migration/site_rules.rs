@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mosix_attributes::terms::{TerminalAccess, Terms};
 use mosix_eligibility::site::{self, NodeCgroups, PacketFilter};
-use mosix_protocol::agent::extension::Extension;
+use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::pace;
 use tokio::task::spawn_blocking;
@@ -90,12 +90,14 @@ impl DeputyTask {
         let filter = spawn_blocking(examine).await.unwrap_or_else(|error| Err(error.to_string()));
         let filter = filter.map_err(stays)?;
         if let Some(body) = &self.body {
-            let mut terms = Terms::default();
-            terms.filters_incoming = filter.drops_incoming;
-            terms.cpu_model = Some(mosix_attributes::cpu::model());
-            terms.terminals = TerminalAccess::here();
-            terms.is_in_container = self.container.is_some();
-            terms.is_training = self.plan.members().any(|member| uses_pytorch(member.pid));
+            let mut terms = Terms {
+                filters_incoming: filter.drops_incoming,
+                cpu_model: Some(mosix_attributes::cpu::model()),
+                terminals: TerminalAccess::here(),
+                is_in_container: self.container.is_some(),
+                is_training: self.plan.members().any(|member| uses_pytorch(member.pid)),
+                ..Terms::default()
+            };
             (terms.allowed, terms.withheld) = (Some(order.request.needs), order.request.needs.lacks(self.node.features));
             body.attributes().set_terms(terms);
         }
@@ -106,7 +108,7 @@ impl DeputyTask {
     pub(super) fn cgroup_frozen(&mut self, is_frozen: bool) {
         if !self.is_unsettled() {
             self.info.borrow_mut().is_frozen = is_frozen;
-            self.tell_guest(Extension::Freeze(is_frozen).into());
+            self.tell_guest(ToAgent::Freeze(is_frozen));
         }
     }
 

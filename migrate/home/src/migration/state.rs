@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use mosix_api::control::{Downtime, MemoryMode};
 use mosix_commit::{MigrationId, State};
 use mosix_model::Record;
 use mosix_pages::Source;
@@ -12,7 +13,6 @@ use mosix_runtime::deferred_drop::drop_later;
 use mosix_runtime::scheduler::Departure;
 use mosix_transfer::failure::FirstError;
 use mosix_transfer::send::Sent;
-use mosix_wire::control::{Downtime, MemoryMode};
 use tokio::sync::Notify;
 use tracing::Span;
 
@@ -55,7 +55,7 @@ pub(crate) struct Migration {
     /// Link to the destination, until that has become the holder.
     link: Option<Link>,
     /// The description of a placed job in the offer.
-    pub(super) exec: Option<mosix_exec::Exec>,
+    pub(super) exec: Option<mosix_transfer::exec::Exec>,
     /// Takes the place of the link if the group is rebuilt at home.
     rebuild: Option<Box<Rebuild>>,
     /// Set until the order is answered, which is before the source is released.
@@ -165,7 +165,7 @@ impl Migration {
     }
 
     /// `None` unless the destination executes the job.
-    pub(super) fn take_exec(&mut self) -> Option<mosix_exec::Exec> {
+    pub(super) fn take_exec(&mut self) -> Option<mosix_transfer::exec::Exec> {
         self.exec.take().filter(|_| self.link.as_ref().is_some_and(Link::has_sent_placement))
     }
 

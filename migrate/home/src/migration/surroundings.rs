@@ -21,9 +21,6 @@ impl DeputyTask {
         if order.is_checkpoint() {
             return Err(MoveError::failed(format!("process {pid} can move, but cannot be saved: {what}")));
         }
-        if !self.node.criu.features().is_ok_and(|criu| criu.containers() && criu.polled_rings()) {
-            return Err(stays(&format!("{what}, and this node's CRIU lacks the patch for that")));
-        }
         if !is_in_container {
             return Ok(());
         }

@@ -153,7 +153,7 @@ async fn ask(orders: &Orders, order: Order) -> Result<Reply> {
 
 fn done(answer: Result<Reply, oneshot::error::RecvError>) -> Result<Reply> {
     match answer.context("the mosix-shim that carries network connections has ended")? {
-        Reply::Failed { why } => bail!(MoveError::decode(&why)),
+        Reply::Failed { error } => bail!(error),
         reply => Ok(reply),
     }
 }

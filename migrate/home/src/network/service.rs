@@ -66,7 +66,7 @@ pub(super) enum Reply {
     },
     Done,
     Failed {
-        why: String,
+        error: MoveError,
     },
 }
 
@@ -109,7 +109,7 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
     };
     let mut tunnels = match Tunnels::open(&home.node).await {
         Ok(tunnels) => tunnels,
-        Err(error) => return Ok(send(&mut writer, &Reply::Failed { why: classify(&error).encode() }).await?),
+        Err(error) => return Ok(send(&mut writer, &Reply::Failed { error: classify(&error) }).await?),
     };
     loop {
         if let (Some(namespace), Order::Close { pids } | Order::Shut { pids }) = (&namespace, &mut order) {
@@ -140,7 +140,7 @@ async fn execute_orders(home: &Rc<Home>, needed: Rc<()>, stream: UnixStream) -> 
                 tunnels.finish(needed).await;
                 return Ok(send(&mut writer, &Reply::Done).await?);
             }
-            Order::Vouch { .. } | Order::Lanes => Reply::Failed { why: MoveError::failed("this connection is for one group").encode() },
+            Order::Vouch { .. } | Order::Lanes => Reply::Failed { error: MoveError::failed("this connection is for one group") },
         };
         send(&mut writer, &reply).await?;
         order = orders.next().await?;
@@ -156,6 +156,6 @@ pub(super) fn lanes(node: &Node) -> Vec<Link> {
 async fn run_on_gate(gate: PacketGate, act: impl FnOnce(&PacketGate) -> Result<()> + Send + 'static) -> Reply {
     match spawn_blocking(move || act(&gate)).await.map_err(anyhow::Error::from).flatten() {
         Ok(()) => Reply::Done,
-        Err(error) => Reply::Failed { why: classify(&error).encode() },
+        Err(error) => Reply::Failed { error: classify(&error) },
     }
 }

@@ -299,7 +299,7 @@ pub(crate) fn silence(pid: i32) {
     for fd in std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten() {
         let is_socket = std::fs::read_link(fd.path()).is_ok_and(|link| link.to_string_lossy().starts_with("socket:["));
         let Some(number) = fd.file_name().to_str().and_then(|name| name.parse().ok()).filter(|_| is_socket) else { continue };
-        let silenced = sys::take_descriptor(pid, number).and_then(|socket| silence_one(&socket));
+        let silenced = mosix_sys::sys::fd_of(pid, number).and_then(|socket| silence_one(&socket));
         if let Err(error) = silenced {
             tracing::warn!(pid, number, "a connection that has moved is still open here: {error}");
         }

@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::State;
-use mosix_protocol::agent::extension::Usage;
-use mosix_protocol::agent::{End, Reach, ToAgent};
+use mosix_protocol::agent::{End, Reach, ToAgent, Usage};
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_runtime::stubs;
 use mosix_stub::End as StubEnd;

@@ -10,11 +10,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use libc::STDERR_FILENO;
+use mosix_api::format::clean;
 use mosix_eligibility::eligible::Descriptor;
 use mosix_eligibility::judging::parent_of;
-use mosix_runtime::sys;
 use mosix_sys::fd_table;
-use mosix_wire::format::clean;
 use nix::unistd::User;
 use rustix::fs::{FileType, Gid, OFlags, Uid, fcntl_getfl, fstat, major};
 use rustix::io::{ReadWriteFlags, pwritev2};
@@ -64,7 +63,7 @@ impl DeputyTask {
         let first = Some(self.plan.root.pid).filter(is_member).or_else(|| self.members.alive().first().copied());
         let has_moved = |pid: &i32| deputies.get(pid).is_some_and(|deputy| deputy.uid == self.plan.root.uid);
         let mut stubs = std::iter::successors(first, |pid| parent_of(*pid).filter(has_moved));
-        stubs.find_map(|pid| sys::take_descriptor(pid, STDERR_FILENO).ok()).or_else(|| self.relayed_standard_error())
+        stubs.find_map(|pid| mosix_sys::sys::fd_of(pid, STDERR_FILENO).ok()).or_else(|| self.relayed_standard_error())
     }
 
     /// A relay outlives the process that left with its descriptor.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{End, FromAgent, Kin, Patience};
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
@@ -134,9 +133,10 @@ impl Members {
     /// For the time in which the bodies become stubs: keeps a message that must wait for the stubs, and returns any other. The guest's credit
     /// bounds how much is kept.
     pub(crate) fn defer_report(&mut self, news: FromAgent) -> Option<FromAgent> {
-        use FromAgent::{Born, Changed, Continued, Stopped};
-        let is_about_child = matches!(&news, FromAgent::Data { id: extension::CHANNEL, bytes } if matches!(Extension::decode(bytes), Some(Extension::Runs(_) | Extension::Stopped(_))));
-        if !is_about_child && !matches!(news, Born(_) | Changed(_) | Stopped { .. } | Continued) && !self.has_deferred_reports() {
+        use FromAgent::{Born, Changed, ChildRuns, ChildStopped, Continued, Stopped};
+        if !matches!(news, Born(_) | Changed(_) | ChildRuns(_) | ChildStopped(_) | Stopped { .. } | Continued)
+            && !self.has_deferred_reports()
+        {
             return Some(news);
         }
         self.deferred_reports.push(news);

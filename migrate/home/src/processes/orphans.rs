@@ -16,7 +16,7 @@ use crate::{Event, Home, deputy_of};
 /// The sessions from which a new root may come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sessions {
-    /// That of the former root. Older holders accept no other.
+    /// That of the former root.
     Same,
     Any,
 }

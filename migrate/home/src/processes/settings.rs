@@ -15,9 +15,7 @@ use mosix_model::NodeId;
 use mosix_protocol::pace;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, Opening, Settings, SettingsNews};
 use mosix_runtime::attributes::free_cpus;
-use mosix_runtime::peers::keep_open;
 use mosix_runtime::shared_connections::{self, Connection};
-use mosix_wire::capabilities::Capabilities;
 use mosix_wire::frame;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Notify, mpsc};
@@ -48,7 +46,6 @@ pub(crate) struct Mirrors {
 struct RemoteGroup {
     /// The group's node and move count.
     place: (NodeId, u32),
-    holder: Capabilities,
     is_moving: bool,
     is_new_job: bool,
     stubs: Vec<i32>,
@@ -177,18 +174,13 @@ impl Subscription {
     fn start(home: &Rc<Home>, group: u64, away: &RemoteGroup) -> Self {
         let reported = Rc::new(Reported::default());
         let (orders, queue) = mpsc::unbounded_channel();
-        let task = spawn_local(follow(home.clone(), (group, home.node.name_of(away.place.0), away.holder), reported.clone(), queue));
+        let task = spawn_local(follow(home.clone(), group, home.node.name_of(away.place.0), reported.clone(), queue));
         Self { place: away.place, reported, orders, task }
     }
 }
 
 /// Keeps the streams of the holder's reports open until the group moves on or ends.
-async fn follow(
-    home: Rc<Home>,
-    (group, holder, capabilities): (u64, String, Capabilities),
-    reported: Rc<Reported>,
-    mut queue: mpsc::UnboundedReceiver<Settings>,
-) {
+async fn follow(home: Rc<Home>, group: u64, holder: String, reported: Rc<Reported>, mut queue: mpsc::UnboundedReceiver<Settings>) {
     let settings = async || {
         let (reader, writer) = tokio::io::split(shared_connections::ask(&home.node, &holder, &Opening::Settings { group }).await?);
         reported.is_open.set(true);
@@ -202,10 +194,21 @@ async fn follow(
     };
     tokio::select! {
         _ = crate::migration::site_rules::follow(&home, group) => {}
-        _ = keep_open(capabilities, "settings", settings) => {}
-        _ = keep_open(capabilities, "closed files", async || open_files::follow(&home, group, &holder).await) => {}
+        _ = keep_open("settings", settings) => {}
+        _ = keep_open("closed files", async || open_files::follow(&home, group, &holder).await) => {}
         // A guest at home shows its files itself.
-        _ = keep_open(capabilities, "used files", async || used_files::follow(&home, group, &holder).await), if holder != home.node.identity.name() => {}
+        _ = keep_open("used files", async || used_files::follow(&home, group, &holder).await), if holder != home.node.identity.name() => {}
+    }
+}
+
+/// Repeats `follow`, which opens and reads a stream of a holder's reports, whenever it ends.
+async fn keep_open<T>(subject: &str, mut follow: impl AsyncFnMut() -> Result<T>) -> std::convert::Infallible {
+    const PAUSE: Duration = Duration::from_secs(5);
+    loop {
+        if let Err(error) = follow().await {
+            tracing::debug!("the holder does not report {subject}: {error:#}");
+        }
+        tokio::time::sleep(PAUSE).await;
     }
 }
 
@@ -250,13 +253,7 @@ fn groups_away(home: &Home) -> BTreeMap<u64, RemoteGroup> {
         let info = deputy.info.borrow();
         if info.is_stub {
             let is_new_job = info.placed.is_some() && info.moves <= 1 && info.since.elapsed() < JOB_DELAY;
-            let away = || RemoteGroup {
-                place: (info.node, info.moves),
-                holder: info.holder,
-                is_moving: info.moving,
-                is_new_job,
-                stubs: Vec::new(),
-            };
+            let away = || RemoteGroup { place: (info.node, info.moves), is_moving: info.moving, is_new_job, stubs: Vec::new() };
             groups.entry(info.group).or_insert_with(away).stubs.push(*pid);
         }
     }

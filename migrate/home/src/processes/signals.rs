@@ -1,6 +1,5 @@
 //! Forwards the stubs' signals to the guest, and stops and continues the root's stub with the guest.
 
-use mosix_protocol::agent::extension::Extension;
 use mosix_protocol::agent::{Reach, ToAgent};
 use mosix_runtime::stubs;
 use mosix_stub::{StubError, StubEvent};
@@ -33,7 +32,7 @@ impl DeputyTask {
         stopped.retain(|pid| self.members.contains(*pid));
     }
 
-    /// See [`Extension::Runs`].
+    /// See [`FromAgent::ChildRuns`](mosix_protocol::agent::FromAgent::ChildRuns).
     pub(crate) async fn child_runs(&mut self, pid: i32) {
         self.info.borrow_mut().stopped_children.remove(&pid);
         if self.members.contains(pid) && stubs::is_awake(pid) {
@@ -84,7 +83,7 @@ impl DeputyTask {
         if let StubEvent::Signal { signo, sender_pid: pid @ 2.., sender_uid: uid, .. } = event
             && ![libc::SIGKILL, libc::SIGSTOP].contains(&signo)
         {
-            self.tell_guest(Extension::Sender { pid, uid }.into());
+            self.tell_guest(ToAgent::Sender { pid, uid });
         }
     }
 

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::Moved;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_model::{NodeId, Request};
@@ -16,8 +17,7 @@ use mosix_protocol::local::{Moment, MoveError};
 use mosix_protocol::peer::{FromHolder, MAX_MESSAGE_BYTES, Opening, Part, PartOrder, Share, ToHolder};
 use mosix_protocol::streams::open;
 use mosix_runtime::watched::Watched;
-use mosix_transfer::failure::{classify, from_text};
-use mosix_wire::control::Moved;
+use mosix_transfer::failure::classify;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::sync::{mpsc, oneshot};
@@ -109,7 +109,7 @@ async fn ask(home: &Home, old_group: &OldGroup, stamp: MigrationId, pid: i32) ->
         let mut stream = open(&home.node.tls, &holder, home.node.config.connect_timeout(), &Opening::Part(order)).await?;
         match frame::read_frame(&mut stream, MAX_MESSAGE_BYTES).await? {
             FromHolder::Part(part) => Ok((*part, stream)),
-            FromHolder::Failed { why } => bail!(from_text(why)),
+            FromHolder::Failed { error } => bail!(error),
             _ => bail!("{holder} does not support moving a process separately from its group"),
         }
     };
@@ -138,7 +138,6 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         needs: part.needs,
         clock_lead: old_group.clock_lead,
         homecoming: old_group.homecoming.clone(),
-        holder: Default::default(),
         moves: 0,
         is_frozen: false,
         packet_filter: old_group.packet_filter,

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::ChannelKind;
 use mosix_protocol::agent::{ChannelSpec, Direction, ToAgent};
-use mosix_protocol::local::{Cause, MoveError};
+use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::ToHolder;
 use mosix_stub::Watcher;
 
@@ -115,13 +115,7 @@ impl DeputyTask {
         let (home, events, target) = (self.home.clone(), self.events.clone(), wish.target);
         tokio::task::spawn_local(async move {
             if let Err(error) = split_and_move(&home, events, wish).await {
-                messages.send(&ToHolder::WishDone {
-                    key: Some(key),
-                    target: target.0,
-                    why: error.encode(),
-                    refused: error.cause == Cause::Refused,
-                    record: error.record.map(|record| *record),
-                });
+                messages.send(&ToHolder::WishDone { key: Some(key), target: target.0, error });
             }
         });
     }

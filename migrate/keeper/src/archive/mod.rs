@@ -1,4 +1,4 @@
-//! Directories and files that are saved with a job. [`mosix_copy`] packs and unpacks them as the job's user.
+//! Directories and files that are saved with a job. [`crate::copy`] packs and unpacks them as the job's user.
 
 mod original;
 
@@ -10,8 +10,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::copy::{Bundle, History, Outcome, Rule, Tree, User};
 use anyhow::{Context, Result, ensure};
-use mosix_copy::{Bundle, History, Outcome, Rule, Tree, User};
 use mosix_sys::procfs;
 use rustix::fs::{Mode, OFlags, XattrFlags, fchmod, fsetxattr, fstat, mkdirat, open, openat};
 use rustix::io::Errno;
@@ -31,7 +31,7 @@ pub type Owner = (u32, u32);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Archive {
     /// An absolute path without symbolic links.
-    #[serde(with = "mosix_wire::checkpoint::any_path")]
+    #[serde(with = "mosix_api::checkpoint::any_path")]
     pub path: PathBuf,
     /// The owner and mode of each directory that leads to it, itself included, from the top.
     directories: Vec<(Owner, u32)>,
@@ -92,7 +92,7 @@ impl Archive {
         let file = File::create(to).with_context(|| format!("cannot create {}", to.display()))?;
         let mut history = History::default();
         history.groups.clone_from(&self.groups);
-        self.user(owner).run(|| mosix_copy::pack(&self.tree(), history, file, limit))?;
+        self.user(owner).run(|| crate::copy::pack(&self.tree(), history, file, limit))?;
         Ok(to.metadata()?.len())
     }
 
@@ -128,7 +128,7 @@ impl Archive {
 
     pub(crate) fn apply(&self, owner: Owner, bundle: &Bundle, rule: Rule<'_>) -> Result<Outcome> {
         self.make_directories()
-            .and_then(|()| self.user(owner).run(|| mosix_copy::unpack(bundle, &self.tree(), rule)))
+            .and_then(|()| self.user(owner).run(|| crate::copy::unpack(bundle, &self.tree(), rule)))
             .with_context(|| self.cannot_unpack())
     }
 
@@ -192,9 +192,9 @@ pub fn convert(owner: Owner, mut archive: File, single_file: Option<&OsStr>) -> 
         let tree = single_file.map_or_else(|| Tree::directory(&copy), |name| Tree::file(&copy, name));
         let file = tempfile::tempfile_in(spool())?;
         User::new(owner, Some(&[])).run(|| {
-            let mut bundle = mosix_copy::pack(&tree, History::default(), file, u64::MAX)?;
+            let mut bundle = crate::copy::pack(&tree, History::default(), file, u64::MAX)?;
             // Unlike the drop of `private`, this copes with write-protected directories.
-            mosix_copy::remove(&tree, bundle.manifest())?;
+            crate::copy::remove(&tree, bundle.manifest())?;
             bundle.forget_groups();
             Ok(bundle)
         })

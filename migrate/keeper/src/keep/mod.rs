@@ -11,8 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::{Input, Stream};
 use mosix_criu::freezer::{Freezer, enter_cgroup};
-use mosix_wire::jobs::{Input, Stream};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};

@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::os::fd::AsFd;
 
 use anyhow::{Result, ensure};
+use mosix_api::checkpoint::Manifest;
+use mosix_api::jobs::Bytes;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::{Group, Restored};
 use mosix_criu::freezer::enter_or_gone;
 use mosix_criu::images::descriptors_of;
 use mosix_criu::{Criu, Reply, RestoreOptions, RestoreRequest, Stage};
 use mosix_sys::fail_point::FailPoint;
-use mosix_wire::checkpoint::Manifest;
-use mosix_wire::jobs::Bytes;
 use nix::unistd::{Pid, getpgid, tcsetpgrp};
 
 use super::Order;
@@ -25,6 +25,7 @@ use crate::{NAME, Site};
 
 /// Verifies the images, puts back what a boot has deleted, and fails unless the job's files are as it left them.
 pub(super) fn provide_files(site: &Site, folder: &Folder, order: &Order, job: &Examination) -> Result<Manifest> {
+    Criu::at(&site.criu).check_floor().map_err(anyhow::Error::msg)?;
     let (dir, layout) = (folder.images(), &job.layout);
     let manifest = Manifest::verify(&dir)?;
     ensure!(

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use mosix_wire::jobs::{Input, Stream};
+use mosix_api::jobs::{Input, Stream};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{WaitOptions, wait};
 use rustix::termios::{Winsize, tcsetwinsize};

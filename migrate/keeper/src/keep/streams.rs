@@ -6,8 +6,8 @@ use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use anyhow::Result;
+use mosix_api::jobs::Stream;
 use mosix_criu::images::sockets::inherit_key;
-use mosix_wire::jobs::Stream;
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
 use crate::layout::Layout;

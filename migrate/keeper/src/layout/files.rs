@@ -37,7 +37,7 @@ enum Use {
 /// A file or directory of a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UsedFile {
-    #[serde(with = "mosix_wire::checkpoint::any_path")]
+    #[serde(with = "mosix_api::checkpoint::any_path")]
     path: PathBuf,
     how: Use,
     /// Device and inode.

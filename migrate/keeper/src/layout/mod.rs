@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use files::UsedFile;
+use mosix_api::jobs::Stream;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
 use mosix_eligibility::facts::{Fd, Group};
 use mosix_model::Features;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys::fd_of;
-use mosix_wire::jobs::Stream;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::files::is_volatile;
@@ -121,7 +121,7 @@ impl Layout {
 
     /// Runs `work` on a thread with the job's user and group.
     pub(crate) fn as_user<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        mosix_copy::User::new((self.uid, self.gid), None).run(work)
+        crate::copy::User::new((self.uid, self.gid), None).run(work)
     }
 
     /// The paths of its archives.

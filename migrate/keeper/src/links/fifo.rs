@@ -16,7 +16,7 @@ use crate::layout::Layout;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Fifo {
-    #[serde(with = "mosix_wire::checkpoint::any_path")]
+    #[serde(with = "mosix_api::checkpoint::any_path")]
     path: PathBuf,
     /// Device and inode.
     id: (u64, u64),

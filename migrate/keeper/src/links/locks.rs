@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use mosix_eligibility::facts::Group;
-use mosix_sys::procfs;
 
 use super::Partner;
 
@@ -18,13 +17,6 @@ pub(super) fn waiters(group: &Group, is_held: bool) -> Result<Vec<Partner>> {
     let table = std::fs::read_to_string("/proc/locks")?;
     let waits = table.lines().filter(|line| line.contains("->")).filter_map(parse).filter(|(pid, _)| *pid > 0 || is_held);
     Ok(waits.filter_map(|(pid, file)| Some(Partner::new(pid, "waits for the lock on", locked.get(file)?))).collect())
-}
-
-/// Whether a process has a POSIX lock on a file that it has also mapped, as SQLite and LMDB do.
-pub(crate) fn has_mapped_lock(pid: i32) -> bool {
-    let is_locked = |fd: &i32| procfs::fdinfo(pid, *fd).is_ok_and(|info| info.contains(" POSIX "));
-    let is_mapped = |inode| procfs::text(pid, "maps").is_ok_and(|maps| procfs::maps(&maps).any(|mapping| mapping.inode() == Some(inode)));
-    procfs::fds(pid).unwrap_or_default().into_iter().filter(is_locked).filter_map(|fd| procfs::inode_of(pid, fd)).any(is_mapped)
 }
 
 /// PID and file of a line that ends like `WRITE 4711 fe:00:1234 0 EOF`.

@@ -2,7 +2,7 @@
 //! before either is dumped, and restored before either runs.
 
 mod fifo;
-pub(crate) mod locks;
+mod locks;
 mod rules;
 pub(crate) mod semaphores;
 pub(crate) mod tcp;

@@ -17,7 +17,7 @@ use crate::layout::Layout;
 pub(crate) struct Semaphore {
     /// CRIU's name of the file, which it leaves to the keeper.
     pub(super) key: String,
-    #[serde(with = "mosix_wire::checkpoint::any_path")]
+    #[serde(with = "mosix_api::checkpoint::any_path")]
     path: PathBuf,
 }
 

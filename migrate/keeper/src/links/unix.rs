@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::Bytes;
 use mosix_criu::images::sockets;
 use mosix_eligibility::eligible::{ChannelKind, Descriptor, Plan};
 use mosix_eligibility::facts::Group;
 use mosix_protocol::local::MoveError;
 use mosix_sys::sys::fd_of;
-use mosix_wire::jobs::Bytes;
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};

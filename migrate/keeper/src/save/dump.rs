@@ -14,7 +14,7 @@ use mosix_transfer::send::{DumpStage, Dumper};
 use super::TIMEOUT;
 use crate::Site;
 use crate::joint::{Pace, Step};
-use crate::links::{Examination, locks};
+use crate::links::Examination;
 
 pub(super) struct JobDumper<'a> {
     pub(super) site: &'a Site,
@@ -55,6 +55,7 @@ impl Dumper for JobDumper<'_> {
         // CRIU's patch 0027 dumps these along, and restores them as orphans, which the keeper adopts.
         fs::write(self.dir.join("orphans"), others.iter().flat_map(|pid| pid.to_ne_bytes()).collect::<Vec<_>>())?;
         let (criu, freezer, external) = (Criu::at(&self.site.criu), self.freezer, self.job.external());
+        criu.check_floor().map_err(anyhow::Error::msg)?;
         let request = DumpRequest { pid: *root, images_dir: self.dir, external: &external, shell_job: !self.job.layout.leads_session };
         let options = DumpOptions { file_locks: true, tcp_established: true, no_breakpoints: true, ..*options };
         let veto = |error: anyhow::Error| format!("{error:#}");
@@ -66,11 +67,7 @@ impl Dumper for JobDumper<'_> {
         // Most failures come from a process that has just started or exited.
         dump_and_hold(&criu, &request, &options, freezer, &[], TIMEOUT, &mut at).map_err(MoveError::transient)?;
         let is_whole = processes_in(self.dir)?.len() == self.freezer.members().len();
-        ensure!(is_whole, MoveError::transient("a process has just left the job's tree, or this CRIU lacks the patch for pipelines"));
-        ensure!(
-            !freezer.members().into_iter().any(locks::has_mapped_lock) || criu.features()?.mapped_locks(),
-            "it has a lock on a mapped file, which this CRIU would lose: use the CRIU that comes with mosixd"
-        );
+        ensure!(is_whole, MoveError::transient("a process has just left the job's tree"));
         Ok(())
     }
 }

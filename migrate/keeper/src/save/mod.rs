@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use mosix_api::checkpoint::{self, Checkpoint};
+use mosix_api::jobs::Stream;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, JOB_PREFIX, enter_or_gone};
@@ -18,8 +20,6 @@ use mosix_eligibility::facts::descendants;
 use mosix_protocol::local::MoveError;
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::procfs::{self, Stat};
-use mosix_wire::checkpoint::{self, Checkpoint};
-use mosix_wire::jobs::Stream;
 use serde::{Deserialize, Serialize};
 pub use settle::Frozen;
 pub(crate) use settle::settle;

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::jobs::{Bytes, Stream};
 use mosix_criu::freezer::{Freezer, enter_or_gone};
 use mosix_stub::stub_image::OWN_MEMORY;
-use mosix_stub::{End, Lender, Member, Watcher};
+use mosix_stub::{End, KeptMemory, Lender, Member, Watcher};
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys;
-use mosix_wire::jobs::{Bytes, Stream};
 use serde::{Deserialize, Serialize};
 
 use crate::links::{Examination, tcp};
@@ -125,7 +125,7 @@ fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer
     let Some(relay) = awaited.iter().copied().max_by_key(|root| streams_of(*root).len()) else { return Ok(()) };
     let member = |pid: &i32| Member { pid: *pid, swallow: Vec::new(), was_stopped: false, has_alarm: false, on_event: Box::new(|_| ()) };
     let watcher = Watcher::start()?;
-    watcher.adopt_group(members.iter().map(member).collect(), freezer.dir())?;
+    watcher.adopt_group(members.iter().map(member).collect(), freezer.dir(), KeptMemory::new())?;
     for pid in members.iter().filter(|pid| !awaited.contains(pid)) {
         let _ = watcher.finish(*pid, End::Signaled { signal: libc::SIGKILL, core: false });
     }

@@ -25,7 +25,7 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
 pub use commit::commit;
-use mosix_wire::jobs::{Stream, Taken};
+use mosix_api::jobs::{Stream, Taken};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 pub use state::{Ledger, State, Verdict};

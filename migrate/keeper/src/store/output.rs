@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
-use mosix_wire::jobs::{Bytes, Stream};
+use mosix_api::jobs::{Bytes, Stream};
 
 use super::Folder;
 

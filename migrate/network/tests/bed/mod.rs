@@ -123,10 +123,6 @@ impl Bed {
     }
 
     fn with(trusted: Option<[&'static str; 2]>) -> Option<Self> {
-        if !mosix_network::is_supported() {
-            println!("skipped: {}", mosix_network::NetworkError::Old);
-            return None;
-        }
         let Some(cgroup) = cgroup() else {
             println!("skipped: no writable cgroup v2 hierarchy");
             return None;

@@ -7,7 +7,6 @@ use crate::window::{Dest, Window, destination};
 
 /// Pages and mappings do not fit together. The move must be given up; the original can go on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Mismatch {
     /// The source did not say which pages there are.
     #[error("process {process}: the list of its pages is not complete")]

@@ -106,7 +106,6 @@ impl Default for Limits {
 /// A stream could not be taken. The move must be given up: other streams of it end with [`SinkError::OtherStream`].
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SinkError {
     /// The stream itself.
     #[error(transparent)]

@@ -65,8 +65,6 @@ pub struct Options {
     pub shape: Shape,
     /// Pages the receiver has of an earlier visit.
     pub known: Known,
-    /// Leave shared memory to somebody else (CRIU's images).
-    pub without_shared: bool,
     /// The restorer can have processes inherit what they share with their parents: that is not sent.
     pub inherit: bool,
     /// Part of the time that is spent on sending in the first round as long as the process waits for a CPU which only the sender takes from it;
@@ -76,15 +74,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options {
-            track: None,
-            take: None,
-            shape: Shape::default(),
-            known: Known::default(),
-            without_shared: false,
-            inherit: false,
-            share: 1.0,
-        }
+        Options { track: None, take: None, shape: Shape::default(), known: Known::default(), inherit: false, share: 1.0 }
     }
 }
 
@@ -93,7 +83,6 @@ impl Default for Options {
 /// Effect on state: the processes are as before. After an error of a round the move should be given up.
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SourceError {
     /// The process has ended, or another one has its number now.
     #[error("process {pid} has ended")]
@@ -232,19 +221,12 @@ pub struct Source {
 }
 
 impl Source {
-    /// Starts to follow processes, parents before their children. Each is stopped for about 100 us.
+    /// Starts to follow processes, parents before their children. Each is stopped for about 100 us. If some have `far`
+    /// pages, no page may be deferred.
     ///
     /// # Errors
     /// The first process that cannot be followed, or the first of all has ended. All are as before.
-    pub fn start(pids: &[i32], options: Options) -> Result<Source, SourceError> {
-        Self::start_with_far(pids, options, FarProcesses::new())
-    }
-
-    /// The same for processes of which some have far pages. No page may then be deferred.
-    ///
-    /// # Errors
-    /// As [`Source::start`].
-    pub fn start_with_far(pids: &[i32], options: Options, far: FarProcesses) -> Result<Source, SourceError> {
+    pub fn start(pids: &[i32], options: Options, far: FarProcesses) -> Result<Source, SourceError> {
         let mut source = Source {
             options,
             far,
@@ -386,7 +368,7 @@ impl Source {
             }
             Ok(())
         })?;
-        announced |= self.look_for_shared(out)?;
+        announced |= self.segments.look(&self.members, out)?;
         if is_first {
             for (member, jobs) in self.members.iter().zip(&work) {
                 out.first().dense(member.process, &dense(jobs)).map_err(SourceError::Link)?;
@@ -523,11 +505,6 @@ impl Source {
             act(member, parent.map(Member::as_parent), index == 0)?;
         }
         Ok(())
-    }
-
-    /// Finds and announces shared memory, if it is ours to send. Tells whether there was something new.
-    fn look_for_shared<W: Write + Send>(&mut self, out: &mut Outlet<W>) -> Result<bool, SourceError> {
-        if self.options.without_shared { Ok(false) } else { self.segments.look(&self.members, out) }
     }
 
     /// Sends the last changes and the list of all pages. All processes must stand still, from before this call until the end

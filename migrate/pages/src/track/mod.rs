@@ -7,7 +7,7 @@
 //! | [`Kind::SoftDirty`] | any with soft-dirty | a walk of the page tables, stopped | a minor fault at the first write to a page in each round, and standing still meanwhile |
 //! | [`Kind::Mixed`] | 6.13 | reading and hashing at most 32 MiB or so; for the rest a walk of the page tables | the same fault, if it has more than that |
 //! | [`Kind::Content`] | any | reading and hashing everything | memory bandwidth |
-//! | [`Kind::WriteProtect`] | 6.7 | a walk of the page tables, done by the kernel | the same fault; and an mremap(2) over a new and an old mapping fails |
+//! | [`Kind::WriteProtect`] | any with userfaultfd | a walk of the page tables, done by the kernel | the same fault; and an mremap(2) over a new and an old mapping fails |
 //!
 //! The last one is never taken unless it is asked for: `mixed` tells of its hazard.
 //!

@@ -9,7 +9,6 @@ use crate::window::{Dest, Window};
 
 /// A stream cannot be read on. The move must be given up.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum WireError {
     /// The link failed or ended in the middle.
     #[error("the page stream broke: {0}")]

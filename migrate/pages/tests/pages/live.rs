@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosix_pages::far::FarProcesses;
 use mosix_pages::range::RangeSet;
 use mosix_pages::track::is_supported;
 use mosix_pages::vma::{Class, Vma, read_smaps};
@@ -25,7 +26,7 @@ fn churn(kind: TrackKind, mib: &str, threads: &str, rounds: u32, streams: usize,
     let Some(options) = options(kind) else { return };
     let mut victim = Victim::start(&["churn", mib, threads]);
     assert_eq!(victim.line(), "ready");
-    let mut source = Source::start(&[victim.pid()], options).unwrap();
+    let mut source = Source::start(&[victim.pid()], options, FarProcesses::new()).unwrap();
     assert_eq!(source.kinds()[&victim.pid()], kind);
     let mut way = Move::new(streams, outlet, refuse);
     let mut first = 0;
@@ -96,7 +97,7 @@ fn scripted(kind: TrackKind, steps: &[&str]) {
     let Some(options) = options(kind) else { return };
     let mut victim = Victim::start(&["script", "64"]);
     assert_eq!(victim.line(), "ok");
-    let mut source = Source::start(&[victim.pid()], options).unwrap();
+    let mut source = Source::start(&[victim.pid()], options, FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     source.round(&mut way.out).unwrap();
     for step in steps {
@@ -118,7 +119,8 @@ fn scripted(kind: TrackKind, steps: &[&str]) {
 fn pages_that_lose_prot_read_during_the_dump_are_left_to_criu() {
     let mut victim = Victim::start(&["script", "8"]);
     assert_eq!(victim.line(), "ok");
-    let mut source = Source::start(&[victim.pid()], Options { track: Some(TrackKind::Content), ..Options::default() }).unwrap();
+    let mut source =
+        Source::start(&[victim.pid()], Options { track: Some(TrackKind::Content), ..Options::default() }, FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     let listed = |list: Final| list.processes[0].pages.iter().map(|run| run.range).collect::<RangeSet>();
     let before = listed(source.freeze_round(&mut way.out).unwrap());
@@ -190,7 +192,7 @@ fn a_small_process_never_sees_a_userfaultfd() {
     for (mib, registered) in [("24", false), ("64", true)] {
         let mut victim = Victim::start(&["script", mib]);
         assert_eq!(victim.line(), "ok");
-        let mut source = Source::start(&[victim.pid()], options.clone()).unwrap();
+        let mut source = Source::start(&[victim.pid()], options.clone(), FarProcesses::new()).unwrap();
         let mut way = Move::new(1, &OutletOptions::default(), 0);
         for _ in 0..3 {
             source.round(&mut way.out).unwrap();
@@ -206,7 +208,7 @@ fn what_is_mapped_beside_protected_memory_merges_with_it_between_rounds() {
     let Some(options) = options(TrackKind::Mixed) else { return };
     let mut victim = Victim::start(&["script", "64"]);
     assert_eq!(victim.line(), "ok");
-    let mut source = Source::start(&[victim.pid()], options).unwrap();
+    let mut source = Source::start(&[victim.pid()], options, FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     source.round(&mut way.out).unwrap();
     let big = |pid| read_smaps(pid).unwrap().into_iter().map(|vma| vma.range).max_by_key(|range| range.bytes()).unwrap();
@@ -235,7 +237,7 @@ fn a_process_of_another_user() {
         Err(error) => return eprintln!("skipped: cannot start a program as another user: {error}"),
     };
     assert_eq!(victim.line(), "ready");
-    let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     for _ in 0..3 {
         source.round(&mut way.out).unwrap();
@@ -251,7 +253,7 @@ fn a_process_of_another_user() {
 fn a_program_that_becomes_another_is_followed_anew() {
     let mut victim = Victim::start(&["become", "64"]);
     assert_eq!(victim.line(), "old");
-    let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     source.round(&mut way.out).unwrap();
     source.round(&mut way.out).unwrap();
@@ -271,7 +273,7 @@ fn a_program_that_becomes_another_is_followed_anew() {
 fn without_any_round_before() {
     let mut victim = Victim::start(&["churn", "64", "2"]);
     assert_eq!(victim.line(), "ready");
-    let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     victim.stop();
     source.freeze_round(&mut way.out).unwrap();
@@ -284,7 +286,7 @@ fn a_tree_with_shared_memory() {
     let mut victim = Victim::start(&["tree", "3"]);
     let children: Vec<i32> = victim.line().split(' ').map(|pid| pid.parse().unwrap()).collect();
     let all: Vec<i32> = std::iter::once(victim.pid()).chain(children.iter().copied()).collect();
-    let mut source = Source::start(&all[..2], Options::default()).unwrap();
+    let mut source = Source::start(&all[..2], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(2, &OutletOptions::default(), 0);
     for round in 0..12 {
         if round == 3 {
@@ -314,7 +316,7 @@ fn a_tree_with_shared_memory() {
 fn memory_after(steps: &[&str]) -> [Vec<u8>; 2] {
     let mut victim = Victim::start(&["memfd", "1"]);
     let path = format!("/proc/{}/fd/{}", victim.pid(), victim.line());
-    let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     for step in steps {
         if *step == "round" {
@@ -349,7 +351,7 @@ fn what_was_cut_off_a_memory_file_does_not_come_back() {
 fn members_that_end_fail_no_round() {
     let mut parent = std::process::Command::new("sh").args(["-c", "while :; do /bin/true; done"]).spawn().unwrap();
     let root = parent.id() as i32;
-    let mut source = Source::start(&[root], Options::default()).unwrap();
+    let mut source = Source::start(&[root], Options::default(), FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     let mut joined = 0;
     while joined < 100 {
@@ -375,7 +377,7 @@ fn what_a_child_shares_with_its_parent_is_not_sent() {
     const MIB: u64 = 64;
     let mut victim = Victim::start(&["heirs", &MIB.to_string()]);
     let mut pids = vec![victim.pid(), victim.line().parse().unwrap()];
-    let mut source = Source::start(&pids, Options { inherit: true, ..Options::default() }).unwrap();
+    let mut source = Source::start(&pids, Options { inherit: true, ..Options::default() }, FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     let first = source.round(&mut way.out).unwrap();
     assert!(first.sent.raw_bytes < (MIB << 20) * 5 / 4, "{first:?}");
@@ -413,7 +415,7 @@ fn cancelled_at_any_point() {
     for step in 0..4 {
         let mut victim = Victim::start(&["churn", "32", "2"]);
         assert_eq!(victim.line(), "ready");
-        let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+        let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
         let mut way = Move::new(2, &OutletOptions::default(), 0);
         for _ in 0..step {
             source.round(&mut way.out).unwrap();
@@ -441,7 +443,10 @@ fn calls_that_wait_go_on_after_a_visit() {
     let mut victim = Victim::start(&["sleep"]);
     assert_eq!(victim.line(), "ready");
     for _ in 0..20 {
-        drop(Source::start(&[victim.pid()], Options { track: Some(TrackKind::WriteProtect), ..Options::default() }).unwrap());
+        drop(
+            Source::start(&[victim.pid()], Options { track: Some(TrackKind::WriteProtect), ..Options::default() }, FarProcesses::new())
+                .unwrap(),
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     victim.say("hello");
@@ -453,7 +458,7 @@ fn a_stopped_process_can_be_followed_and_stays_stopped() {
     let mut victim = Victim::start(&["write", "16", "1000"]);
     assert_eq!(victim.line(), "ready");
     victim.stop();
-    let mut source = Source::start(&[victim.pid()], Options::default()).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options::default(), FarProcesses::new()).unwrap();
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", victim.pid())).unwrap();
     assert!(stat.contains(") T "), "{stat}");
     let mut way = Move::new(1, &OutletOptions::default(), 0);
@@ -477,7 +482,7 @@ fn pages_of_an_earlier_visit_are_not_trusted() {
     let memory = std::fs::File::open(format!("/proc/{}/mem", victim.pid())).unwrap();
     std::os::unix::fs::FileExt::read_exact_at(&memory, &mut page, place).unwrap();
     let known = [((0, place), mosix_pages::wire::page_hash(&page))].into();
-    let mut source = Source::start(&[victim.pid()], Options { known, ..Options::default() }).unwrap();
+    let mut source = Source::start(&[victim.pid()], Options { known, ..Options::default() }, FarProcesses::new()).unwrap();
     let mut way = Move::new(1, &OutletOptions::default(), 0);
     let _ = source.round(&mut way.out); // the sink may already have hung up
     assert!(matches!(way.give_up()[0], Err(SinkError::Earlier)));

@@ -187,7 +187,7 @@ fn pass_ring(stub: &mut Thread, process: &Process, ring: &File) -> Result<i32> {
     taken
 }
 
-/// As libuv creates it on Linux 6.6 and later.
+/// As libuv creates it.
 fn create_polled_ring(stub: &mut Thread) -> Result<i32> {
     /// `IORING_SETUP_SQPOLL` and `IORING_SETUP_NO_SQARRAY`.
     const FLAGS: u64 = 1 << 1 | 1 << 16;

@@ -109,8 +109,7 @@ pub(super) fn create_timers(leader: &mut Thread, process: &Process) -> Result<()
 pub(super) fn arm_timers(leader: &mut Thread, process: &Process) -> Result<()> {
     let timers = &process.leader.task.timers;
     let now_ns = read_ns(ClockId::CLOCK_MONOTONIC) + Lead::at_home(process.pid)?.offsets().monotonic_ns;
-    // An unpatched CRIU does not record the time.
-    let downtime = Duration::from_nanos(if timers.dumped_ns == 0 { 0 } else { now_ns.cast_unsigned().saturating_sub(timers.dumped_ns) });
+    let downtime = Duration::from_nanos(now_ns.cast_unsigned().saturating_sub(timers.dumped_ns));
     for timer in &timers.posix {
         let clock = timer.clock.cast_signed();
         let is_cpu_time = clock < 0 || [libc::CLOCK_PROCESS_CPUTIME_ID, libc::CLOCK_THREAD_CPUTIME_ID].contains(&clock);

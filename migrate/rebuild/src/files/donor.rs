@@ -24,7 +24,7 @@ pub(super) fn restore(tree: &Tree, files: &BTreeSet<u32>, sources: &Sources<'_>,
     let criu = sources.criu.ready_restore(&request, &options)?;
     donor.write(sources.dir)?;
     let mut taken = None;
-    let vetoed = criu.go(false, TIMEOUT, &mut |stage| {
+    let vetoed = criu.go(TIMEOUT, &mut |stage| {
         if stage != Stage::PostRestore {
             return Reply::Continue;
         }

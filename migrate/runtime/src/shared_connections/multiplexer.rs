@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use mosix_wire::capabilities::Capabilities;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, Join, ReadBuf, ReadHalf, SimplexStream, WriteHalf, copy, copy_buf, sink};
 use tokio::sync::{Notify, watch};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompatExt};
@@ -73,7 +72,6 @@ pub(super) struct Multiplexer {
     holds: Users,
     /// yamux must be polled to notice a new stream.
     opened: Notify,
-    pub(super) peer: Cell<Capabilities>,
     pub(super) pulse: Pulse,
 }
 
@@ -93,14 +91,7 @@ impl Multiplexer {
         let ((reader, writer), (unsent, buffer)) = (tokio::io::split(connection), tokio::io::simplex(usize::MAX));
         let (pulse, reader) = Pulse::watch(reader);
         let session = Some(yamux::Connection::new(tokio::io::join(reader, buffer).compat(), config, mode)).into();
-        let end = Rc::new(Self {
-            session,
-            streams: Users::default(),
-            holds: Users::default(),
-            opened: Notify::new(),
-            peer: Cell::default(),
-            pulse,
-        });
+        let end = Rc::new(Self { session, streams: Users::default(), holds: Users::default(), opened: Notify::new(), pulse });
         (end.clone(), end.run(send(unsent, writer), timeouts, accept))
     }
 

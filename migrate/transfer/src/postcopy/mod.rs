@@ -22,7 +22,6 @@ mod supply;
 
 use anyhow::{Context, Result, ensure};
 use mosix_config::Moving;
-use mosix_criu::Criu;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 pub use pager::{PageStream, PageStreams, Pager, Stage, Starved};
@@ -34,10 +33,9 @@ use crate::Precopy;
 ///
 /// # Errors
 /// The reason, for users.
-pub fn check_destination(config: &Moving, precopy: Option<&Precopy>, criu: &Criu) -> Result<()> {
+pub fn check_destination(config: &Moving, precopy: Result<Precopy, String>) -> Result<()> {
     ensure!(config.max_freeze_ms > 0, "moving.max_freeze_ms is 0");
-    let is_patched = matches!(precopy, Some(Precopy::Patched { .. })) && criu.features()?.lazy();
-    ensure!(is_patched, "its CRIU lacks the patch mosix-lazy");
+    precopy.map_err(anyhow::Error::msg).context("pre-copy is not in use")?;
     check_kernel()
 }
 

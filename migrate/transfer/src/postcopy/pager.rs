@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::control::PostCopy;
 use mosix_criu::freezer::Freezer;
 use mosix_criu::images::pagemap::{LAZY, PageMap};
 use mosix_criu::images::parent::Owner;
 use mosix_criu::images::processes_in;
 use mosix_criu::lazy::{self, LazyError, Unfinished};
 use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::control::PostCopy;
 use mosix_wire::tls::Stream;
 
 use super::deferred;

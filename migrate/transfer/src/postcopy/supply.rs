@@ -21,7 +21,6 @@ use mosix_protocol::streams;
 use mosix_stub::KeptMemory;
 use mosix_sys::fail_point::FailPoint;
 use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::capabilities::{Capabilities, Capability};
 use mosix_wire::frame;
 use mosix_wire::tls::{Stream, Tls};
 use tokio::runtime::Handle;
@@ -142,7 +141,6 @@ impl Supplier {
     async fn open(&self, is_urgent: bool) -> Result<Stream> {
         let (Route { tls, target, stamp, .. }, limit) = (&self.0.route, self.0.connect_timeout);
         let mut stream = streams::open(tls, target, limit, &Opening::PostCopy { stamp: *stamp, is_urgent }).await?;
-        anyhow::ensure!(Capabilities::of(&stream).has(Capability::PostCopy), "{target} runs a release without post-copy");
         match tokio::time::timeout(limit, frame::read_frame::<Result<(), String>>(&mut stream, MAX_MESSAGE_BYTES)).await {
             Ok(Ok(verdict)) => verdict.map(|()| stream).map_err(|why| anyhow!("{target}: {why}")),
             Ok(Err(_)) => bail!("{target} has closed the connection"),

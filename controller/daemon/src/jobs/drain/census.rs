@@ -1,10 +1,10 @@
 //! Finds the work that a reboot of this node would end.
 
 use anyhow::Result;
+use mosix_api::jobs::JobRow;
 use mosix_eligibility::batch;
 use mosix_keeper::scope::{Table, command};
 use mosix_keeper::store::State;
-use mosix_wire::jobs::JobRow;
 
 use crate::jobs::gather::{self, Anchor};
 use crate::jobs::{Caller, Jobs, blocking, list};

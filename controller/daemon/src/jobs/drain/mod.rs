@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use census::{Found, is_same};
+use mosix_api::drain::{Drain, Drained};
+use mosix_api::format::bytes;
+use mosix_api::jobs::{JobRow, JobState};
 use mosix_keeper::store;
 use mosix_policy::Stance;
-use mosix_wire::drain::{Drain, Drained};
-use mosix_wire::format::bytes;
-use mosix_wire::jobs::{JobRow, JobState};
 
 use super::disk::Job;
 use super::gather::Processes;

@@ -16,39 +16,23 @@ use nix::unistd::Pid;
 
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The CRIU named by a variable, or found beside it; `None` after saying why.
-pub fn criu(name: &str) -> Option<Criu> {
-    let variable = if name == "criu" { "MOSIX_CRIU" } else { "MOSIX_CRIU_PLAIN" };
-    let found = std::env::var_os(variable).map(PathBuf::from).or_else(|| {
+/// The CRIU with our patches: `MOSIX_CRIU`, or that of the set-up. `None` after saying why there is none.
+pub fn patched() -> Option<Criu> {
+    let found = std::env::var_os("MOSIX_CRIU").map(PathBuf::from).or_else(|| {
         let path = std::env::var_os("PATH")?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.tools/bin");
-        std::iter::once(tools).chain(std::env::split_paths(&path)).map(|dir| dir.join(name)).find(|file| file.exists())
+        std::iter::once(tools).chain(std::env::split_paths(&path)).map(|dir| dir.join("criu")).find(|file| file.exists())
     });
     let problem = match found.map(Criu::at) {
-        None => format!("no {name}"),
+        None => "no criu".to_owned(),
         Some(_) if !nix::unistd::geteuid().is_root() => "not root".to_owned(),
-        Some(criu) => match criu.check() {
+        Some(criu) => match criu.require_patches().and_then(|()| criu.check()) {
             Ok(()) => return Some(criu),
             Err(error) => error.to_string(),
         },
     };
     println!("skipped: {problem}");
     None
-}
-
-/// A CRIU with all our patches.
-pub fn patched() -> Option<Criu> {
-    let criu = criu("criu")?;
-    if criu.features().unwrap().complete() {
-        return Some(criu);
-    }
-    println!("skipped: {} is not patched", criu.path().display());
-    None
-}
-
-/// A CRIU without any.
-pub fn plain() -> Option<Criu> {
-    criu("criu-plain")
 }
 
 /// The running program.
@@ -112,24 +96,6 @@ impl Subject {
             longest = longest.max(Duration::from_micros(self.answer(&answers, number)));
         }
         longest
-    }
-
-    /// Asks the program to check its memory; whether it says nothing, good or bad, for so long.
-    pub fn stays_silent(&self, time: Duration) -> bool {
-        std::fs::write(self.answers.with_extension(self.asked.to_string()), "").unwrap();
-        std::thread::sleep(time);
-        let text = std::fs::read_to_string(&self.answers).unwrap_or_default();
-        !text.lines().any(|line| line.starts_with(&format!("{} ", self.asked)))
-    }
-
-    /// Makes the program change its mappings and fork as soon as it runs (again).
-    pub fn ask_for_unrest(&self) {
-        std::fs::write(self.answers.with_extension("unrest"), "").unwrap();
-    }
-
-    /// Waits until the child that was forked then has checked its memory.
-    pub fn verify_forked(&self) {
-        self.answer(&self.answers.with_extension("forked"), 0);
     }
 
     fn answer(&self, answers: &Path, number: u32) -> u64 {

@@ -1,7 +1,7 @@
 //! The program that is moved: threads that write, memory of every kind, and every page of it checked on request.
 //!
 //! It is the test binary itself, started with `MOSIX_SPECIMEN`. It holds no descriptor: requests are files that appear (`FILE.N`), answers are lines
-//! appended to `FILE`; `FILE.unrest` asks for changes of the mappings and a fork. A page of the large area holds its index, a version and words made of both, so that a page from the wrong place, of the
+//! appended to `FILE`. A page of the large area holds its index, a version and words made of both, so that a page from the wrong place, of the
 //! wrong time, or half of one is seen.
 
 use std::io::Write;
@@ -77,31 +77,10 @@ impl Area {
         (Self(front), Self(rest))
     }
 
-    /// Moves the mapping to another address.
-    fn relocate(&mut self) {
-        let bytes = self.0.len() * 8;
-        let place = Self::map(bytes, libc::PROT_NONE, 0).0.as_mut_ptr();
-        let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED;
-        // SAFETY: moves this mapping over the one made for it just now, which nothing refers to.
-        let at = unsafe { libc::mremap(self.0.as_mut_ptr().cast(), bytes, bytes, flags, place.cast::<libc::c_void>()) };
-        assert_ne!(at, libc::MAP_FAILED, "mremap: {}", std::io::Error::last_os_error());
-        // SAFETY: as in `map`; the old slice is replaced and not used any more.
-        self.0 = unsafe { std::slice::from_raw_parts_mut(at.cast(), bytes / 8) };
-    }
-
     fn protect_page(&mut self, index: usize, protection: i32) {
         // SAFETY: one page of this mapping, which stays readable unless nobody reads it.
         let done = unsafe { libc::mprotect(self.page(index).as_mut_ptr().cast(), PAGE_BYTES, protection) };
         assert_eq!(done, 0, "mprotect: {}", std::io::Error::last_os_error());
-    }
-
-    /// Maps fresh memory in place of the pages from this one on.
-    fn renew(&mut self, from: usize) {
-        let rest = &mut self.0[from * PAGE_WORDS..];
-        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
-        // SAFETY: replaces a part of this mapping, whose content is not needed any more.
-        let at = unsafe { libc::mmap(rest.as_mut_ptr().cast(), rest.len() * 8, protection, flags, -1, 0) };
-        assert_ne!(at, libc::MAP_FAILED, "mmap: {}", std::io::Error::last_os_error());
     }
 }
 
@@ -114,8 +93,6 @@ const SPARSE: usize = 16384;
 const SPARSE_STEP: usize = 64;
 /// Pages of the hidden area, and of the locked one.
 pub const SMALL: usize = 16;
-/// Pages of the area that [`Specimen::unrest`] is about.
-const MOVING: usize = 4096;
 /// Every page of the large area with this step is changed in the forked child.
 pub const CHILD_STEP: usize = 16;
 const CHILD_VERSION: u64 = 1 << 40;
@@ -147,8 +124,6 @@ struct Rest {
     locked: Area,
     code: Area,
     heap: Vec<u64>,
-    moving: Area,
-    unrest: bool,
 }
 
 impl Specimen {
@@ -157,8 +132,6 @@ impl Specimen {
         front.protect(libc::PROT_READ);
         let mut large = Large { front, area, versions: vec![0; large_pages] };
         (0..large_pages).for_each(|index| large.write(index, 1));
-        let mut moving = Area::writable(MOVING, 0);
-        (0..MOVING).for_each(|index| moving.write(index, 6));
         let mut holes = Area::writable(HOLES, 0);
         (0..HOLES).for_each(|index| holes.write(index, 2));
         (0..HOLES).step_by(3).for_each(|index| holes.advise(index, libc::MADV_DONTNEED));
@@ -173,7 +146,7 @@ impl Specimen {
         // mov eax, 0x00c0ffee; ret
         code.0[0] = u64::from_le_bytes([0xb8, 0xee, 0xff, 0xc0, 0, 0xc3, 0, 0]);
         let heap = (0..100_000).map(|at| at * 3).collect();
-        Self { large: Mutex::new(large), rest: Mutex::new(Rest { holes, sparse, hidden, locked, code, heap, moving, unrest: false }) }
+        Self { large: Mutex::new(large), rest: Mutex::new(Rest { holes, sparse, hidden, locked, code, heap }) }
     }
 
     fn lock(&self) -> (MutexGuard<'_, Large>, MutexGuard<'_, Rest>) {
@@ -183,19 +156,6 @@ impl Specimen {
     fn check(&self, child: bool) -> Result<(), String> {
         let (mut large, mut rest) = self.lock();
         check_all(&mut large, &mut rest, child)
-    }
-
-    /// Everything that a program can do to its mappings, and then a fork whose child looks at all memory and says so in a file of its own.
-    fn unrest(&self, answers: &Path) {
-        let (mut large, mut rest) = self.lock();
-        rest.unsettle();
-        // SAFETY: the child uses only its copy of the memory, whose locks this thread holds; glibc keeps its allocator usable across fork.
-        if unsafe { libc::fork() } == 0 {
-            let found = check_all(&mut large, &mut rest, false).map_or_else(|what| format!("bad {what}"), |()| "ok".to_owned());
-            let done = std::fs::write(answers.with_extension("forked"), format!("0 0 {found}\n"));
-            // SAFETY: ends this process, whose other threads do not exist.
-            unsafe { libc::_exit(i32::from(done.is_err())) };
-        }
     }
 }
 
@@ -213,27 +173,6 @@ fn check_all(large: &mut Large, rest: &mut Rest, child: bool) -> Result<(), Stri
 }
 
 impl Rest {
-    /// Moves the area, drops pages of its first quarter, splits its second by access rights, maps its last anew.
-    fn unsettle(&mut self) {
-        self.moving.relocate();
-        (0..MOVING / 4).step_by(5).for_each(|index| self.moving.advise(index, libc::MADV_DONTNEED));
-        (MOVING / 4..MOVING / 2).step_by(7).for_each(|index| self.moving.protect_page(index, libc::PROT_READ));
-        self.moving.renew(MOVING / 4 * 3);
-        self.unrest = true;
-    }
-
-    fn check_moving(&mut self) -> Result<(), String> {
-        for index in 0..MOVING {
-            let dropped = index < MOVING / 4 && index % 5 == 0 || index >= MOVING / 4 * 3;
-            if self.unrest && dropped {
-                self.moving.is_zero(index, "moving")?;
-            } else {
-                self.moving.check(index, "moving")?;
-            }
-        }
-        Ok(())
-    }
-
     fn check(&mut self) -> Result<(), String> {
         for index in 0..HOLES {
             if index % 3 == 0 { self.holes.is_zero(index, "hole")? } else { self.holes.check(index, "holes").map(drop)? }
@@ -250,7 +189,6 @@ impl Rest {
         self.hidden.protect(libc::PROT_NONE);
         hidden?;
         (0..SMALL).try_for_each(|index| self.locked.check(index, "locked").map(drop))?;
-        self.check_moving()?;
         // SAFETY: the page is executable and holds the function written there.
         let answer = unsafe { std::mem::transmute::<*const u64, extern "C" fn() -> u32>(self.code.0.as_ptr())() };
         if answer != 0xc0_ffee {
@@ -302,12 +240,7 @@ fn scribble(specimen: &Specimen, seed: u64) {
 fn serve(answers: &Path, specimen: &Specimen, child: bool) -> ! {
     let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
     let mut number = 0;
-    let unrest = answers.with_extension("unrest");
     loop {
-        if !child && unrest.exists() {
-            specimen.unrest(answers);
-            std::fs::remove_file(&unrest).expect("the request is answered");
-        }
         let now = Instant::now();
         gap = gap.max(now - last);
         last = now;

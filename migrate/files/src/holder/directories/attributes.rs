@@ -12,7 +12,7 @@ use super::job::Caller;
 use super::mappings::{CLAIM_TO_READ, CLAIM_TO_WRITE, GRANTED};
 use crate::lock;
 use crate::trees::nameless::REFERENCE;
-use crate::trees::protocol::{Call, FINDS_PATHS, REOPENS, Value};
+use crate::trees::protocol::{Call, Value};
 
 /// Exists on files on which the guest has a lock.
 pub(super) const LOCKED: &str = "trusted.mosix.locked";
@@ -42,11 +42,11 @@ pub(super) fn get(guest: &Arc<Guest>, user: Caller, node: u64, name: &OsStr, siz
         });
     }
     if name == PATH_AT_HOME {
-        let file = some!(if guest.home_can(FINDS_PATHS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        let file = some!(guest.place(node, None), reply);
         return guest.call(user, Call::Path(file), move |_, _, result| sized(reply, size, result));
     }
     if name == REFERENCE {
-        let file = some!(if guest.home_can(REOPENS) { guest.place(node, None) } else { Err(Errno::ENODATA) }, reply);
+        let file = some!(guest.place(node, None), reply);
         return guest.call(user, Call::Refer(file), move |_, _, result| sized(reply, size, result));
     }
     // The kernel asks for capabilities with each program.

@@ -7,14 +7,14 @@ use super::job::Caller;
 use crate::lock;
 use crate::node_cache::Offer;
 use crate::protocol::{Done, NO_FILE, What};
-use crate::trees::protocol::{Call, NODE_CACHE, Value};
+use crate::trees::protocol::{Call, Value};
 
 type Then = Box<dyn FnOnce(Result<Done, i32>) + Send>;
 
 impl Guest {
     /// `then` gets a complete answer.
     pub(super) fn send(self: &Arc<Self>, user: Caller, call: Call, then: impl FnOnce(Result<Done, i32>) + Send + 'static) {
-        match self.node_cache.as_ref().and_then(|store| store.offer()).filter(|_| self.home_can(NODE_CACHE) && self.only_reads(&call)) {
+        match self.node_cache.as_ref().and_then(|store| store.offer()).filter(|_| self.only_reads(&call)) {
             Some(offer) => self.send_cached(offer, user, call, Box::new(then)),
             None => self.shared().home.ask_for(user.job, NO_FILE, &What::Tree(*user, Box::new(call)), then),
         }

@@ -7,7 +7,6 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use fuser::{
@@ -37,10 +36,10 @@ use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Lock};
 use crate::sys::GET_HANDLE;
 use crate::trees::nameless::NEXT_TMPFILE;
-use crate::trees::protocol::{Attributes, Call, Changes, New, REOPENS, Reference, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, New, Reference, Value};
 
-/// What this kernel offers of these makes it faster, or exact.
-const WANTED: [InitFlags; 10] = [
+/// Linux 6.8 offers all of these.
+const REQUIRED: [InitFlags; 12] = [
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
     InitFlags::FUSE_ATOMIC_O_TRUNC,
@@ -53,6 +52,10 @@ const WANTED: [InitFlags; 10] = [
     InitFlags::FUSE_DO_READDIRPLUS,
     InitFlags::FUSE_READDIRPLUS_AUTO,
     InitFlags::FUSE_ASYNC_DIO,
+    // When home ends its watch over a directory, the kernel must not take the names in it for deleted.
+    InitFlags::FUSE_HAS_EXPIRE_ONLY,
+    // For `MAP_SHARED` on a file that is not cached.
+    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
 ];
 
 pub(crate) struct TreeSystem(pub(crate) Arc<Guest>);
@@ -97,11 +100,9 @@ impl TreeSystem {
 
 impl Filesystem for TreeSystem {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        for wanted in WANTED {
-            let _ = config.add_capabilities(wanted);
+        for flag in REQUIRED {
+            config.add_capabilities(flag).map_err(|lacking| io::Error::other(format!("this kernel's FUSE lacks {lacking:?}")))?;
         }
-        self.0.invalidator.asks_again.store(config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok(), Ordering::Relaxed);
-        self.0.maps_uncached.store(config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok(), Ordering::Relaxed);
         let _ = config.set_max_background(MAX_BACKGROUND);
         config
             .set_max_write(CHUNK_BYTES)
@@ -295,7 +296,7 @@ impl Filesystem for TreeSystem {
             return answer(reply, self.0.mount_points.declare(node.0, value).map(|()| Value::Nothing));
         }
         if name == NEXT_TMPFILE && self.is_by_init(request) {
-            let reference = some!(Reference::from_bytes(value).ok().filter(|_| self.0.home_can(REOPENS)).ok_or(Errno::EINVAL), reply);
+            let reference = some!(Reference::from_bytes(value).map_err(|_| Errno::EINVAL), reply);
             *lock(&self.0.job(self.0.user(request).job).next_tmpfile) = Some(reference);
             return reply.ok();
         }

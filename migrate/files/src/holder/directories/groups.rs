@@ -8,14 +8,13 @@ use super::guest::Guest;
 use super::job::Caller;
 use crate::protocol::{NO_FILE, What};
 use crate::trees::groups::MAX_GROUPS;
-use crate::trees::protocol::{Call, REOPENS};
+use crate::trees::protocol::Call;
 
 impl Guest {
     /// Returns `caller` when home knows its groups.
     pub(super) fn announce_groups(&self, request: &Request, caller: Caller) -> Caller {
         let user = caller.user;
         if !self.trusts(caller)
-            && self.home_can(REOPENS)
             && let job = self.job(caller.job)
             && let Some(groups) = groups_of(request.pid()).filter(|groups| *groups != job.groups.of(user))
             && job.shared().home.ask(NO_FILE, &What::Tree(user, Box::new(Call::Groups(groups.clone())))).is_ok()

@@ -4,7 +4,7 @@
 //! something ([`Guest::refresh_then`]), wait for the [`Invalidator`]. Answers of home are taken by a thread that must not wait for the kernel.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -28,7 +28,7 @@ use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::node_cache::Store;
 use crate::protocol::{Done, Owner};
-use crate::trees::protocol::{Call, Entry, News, Outcome, PUSHES, Place, User, Value};
+use crate::trees::protocol::{Call, Entry, News, Outcome, Place, User, Value};
 
 type Then = Box<dyn FnOnce() + Send>;
 
@@ -67,10 +67,6 @@ pub(crate) struct Guest {
     pub(super) is_behind: Counter,
     /// The jobs that have some, in that counter and in their own. Changed under the lock of `behind`.
     pub(super) counted: Mutex<BTreeMap<JobId, Vec<Counted>>>,
-    /// Home's, once they are known: see [`CHECKS_LOCKS`](crate::trees::protocol::CHECKS_LOCKS).
-    pub(super) abilities: AtomicU64,
-    /// The kernel allows `MAP_SHARED` on a file that it does not cache.
-    pub(super) maps_uncached: AtomicBool,
     pub(super) node_cache: Option<Arc<Store>>,
 }
 
@@ -106,7 +102,7 @@ impl Guest {
     pub(crate) fn new(own: Job, folders: Vec<String>, is_root: bool, node_cache: Option<Arc<Store>>) -> std::io::Result<Self> {
         let invalidator = own.shared().invalidator.clone();
         let (files, listings, contents, next, opening, locks) = Default::default();
-        let (behind, abilities, learning) = Default::default();
+        let (behind, learning) = Default::default();
         let mut names = Names::default();
         names.set_also_served(own.written_inodes());
         Ok(Self {
@@ -129,8 +125,6 @@ impl Guest {
             long_writes: LongWrites::default(),
             is_behind: counter::new()?,
             counted: Mutex::default(),
-            abilities,
-            maps_uncached: AtomicBool::default(),
             learning,
             node_cache,
         })
@@ -206,8 +200,9 @@ impl Guest {
         let then = move |guest: &Arc<Self>, moment: Moment, result: Result<Value, Errno>| match delivery {
             Delivery::AtOnce => then(guest, moment, result),
             Delivery::InOrder { read } => {
-                let (own, is_refused) = (guest.clone(), matches!(result, Err(Errno::EEXIST | Errno::ENOTEMPTY)));
-                guest.deliver(moment, is_refused, read, Box::new(move || then(&own, moment, result)));
+                // Home has pushed its changes ahead of the answer.
+                let own = guest.clone();
+                guest.invalidator.reveal(read.map(Lane::File), Box::new(move || then(&own, moment, result)));
             }
         };
         // The answer may lack any write that is queued while the call waits.
@@ -278,22 +273,6 @@ impl Guest {
                 moment.asked = 0;
             }
             then(guest, moment, result);
-        });
-    }
-
-    /// Home pushes its changes before an answer. An older one is asked for them if the answer shows that there are some: by its `moment`, or because
-    /// a change of names `is_refused`.
-    fn deliver(self: &Arc<Self>, moment: Moment, is_refused: bool, read: Option<u64>, then: Then) {
-        let applied = lock(&self.names).applied();
-        if moment.as_of <= applied && (!is_refused || self.home_can(PUSHES)) {
-            return self.invalidator.reveal(read.map(Lane::File), then);
-        }
-        let after = lock(&self.names).acknowledged();
-        self.call(NOBODY, Call::Check(after), move |guest, _, result| {
-            if let Ok(Value::News(news)) = result {
-                guest.apply(news, Box::new(|| ()));
-            }
-            guest.invalidator.reveal(read.map(Lane::File), then);
         });
     }
 

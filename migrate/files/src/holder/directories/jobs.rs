@@ -127,7 +127,7 @@ impl Guest {
                 });
             }),
             ToTrees::HandOver { descriptors, is_mapped } => self.hand_over_then(id, &descriptors, is_mapped, |result| {
-                then(Ok(result.map_or_else(|why| Done::Bytes(why.into_bytes()), |()| Done::Nothing)));
+                then(Ok(result.map_or_else(Done::Unmovable, |()| Done::Nothing)));
             }),
             ToTrees::Freeze if id != JobId::NONE => {
                 let shared = job.shared();

@@ -21,7 +21,7 @@ use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::protocol::{Lock, Owner};
 use crate::sys;
-use crate::trees::protocol::{Call, GUARDS, LockedDescriptor, MAX_HANDED_LOCKS, ONLY_HOME, Value};
+use crate::trees::protocol::{Call, LockedDescriptor, MAX_HANDED_LOCKS, Value};
 
 /// A descriptor of a file on which the guest has a lock.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -78,30 +78,30 @@ pub(crate) fn locked_descriptors(pids: &[i32]) -> io::Result<Vec<Descriptor>> {
 
 impl Guest {
     /// Asks home to give the locks of these descriptors to the guest's copy. `is_mapped`: a mapping could hold a further lock.
-    /// The error is for [`MoveError::decode`].
     pub(crate) fn hand_over_then(
         self: &Arc<Self>,
         job: JobId,
         descriptors: &[Descriptor],
         is_mapped: bool,
-        then: impl FnOnce(Result<(), String>) + Send + 'static,
+        then: impl FnOnce(Result<(), MoveError>) + Send + 'static,
     ) {
         if is_mapped && self.has_lock_without(job, descriptors) {
-            return then(Err(ONLY_MAPPED.into()));
+            return then(Err(MoveError::failed(ONLY_MAPPED)));
         }
         if descriptors.is_empty() {
             return then(Ok(()));
         }
-        if !self.home_can(GUARDS) {
-            return then(Err(ONLY_HOME.into()));
-        }
         let all: Option<Vec<LockedDescriptor>> = descriptors.iter().map(|descriptor| self.with_locks(job, *descriptor)).collect();
         let fits = |all: &Vec<LockedDescriptor>| all.iter().map(|one| one.locks.len() + 1).sum::<usize>() <= MAX_HANDED_LOCKS;
         let Some(all) = all.filter(fits) else {
-            return then(Err(MoveError::transient("the process has too many locks to migrate; try again").encode()));
+            return then(Err(MoveError::transient("the process has too many locks to migrate; try again")));
         };
         self.call(Caller::nobody(job), Call::HandOver(all), |_, _, result| {
-            then(if result == Ok(Value::Nothing) { Ok(()) } else { Err(refusal(result)) })
+            then(match result {
+                Ok(Value::Nothing) => Ok(()),
+                Ok(Value::Unmovable(error)) => Err(error),
+                result => Err(MoveError::failed(refusal(result))),
+            });
         });
     }
 

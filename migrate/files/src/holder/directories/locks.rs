@@ -13,7 +13,7 @@ use crate::holder::shared_descriptors::delegation::{Coherence, Description, Key,
 use crate::lock;
 use crate::lock_ranges::Ranges;
 use crate::protocol::{Done, Lock, NO_FILE, Owner, What};
-use crate::trees::protocol::{CHECKS_LOCKS, Call, Outcome, Value};
+use crate::trees::protocol::{Call, Outcome, Value};
 
 impl Guest {
     /// Takes, changes or gives back a lock. The guest sees what others have written when it has it.
@@ -51,10 +51,10 @@ impl Guest {
                 return then(Err(Errno::ESRCH));
             }
             let shared = job.shared();
-            let call = if !is_release(&asked) && guest.home_can(CHECKS_LOCKS) {
-                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).acknowledged() }
-            } else {
+            let call = if is_release(&asked) {
                 Call::Lock { handle, lock: asked }
+            } else {
+                Call::LockAndCheck { handle, lock: asked, after: lock(&guest.names).acknowledged() }
             };
             shared.ask_or_wait(NO_FILE, What::Tree(*user, Box::new(call)), patience, move |_, result| {
                 let done = match result {

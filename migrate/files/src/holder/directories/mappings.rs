@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use mosix_sys::procfs;
 use rustix::fs::OFlags;
@@ -15,7 +14,7 @@ use super::job::Caller;
 use crate::environment::JobId;
 use crate::lock;
 use crate::trees::openers::is_written;
-use crate::trees::protocol::{Call, GUARDS, Value};
+use crate::trees::protocol::{Call, Value};
 
 pub(super) const CLAIM_TO_READ: &str = "trusted.mosix.claim.read";
 pub(super) const CLAIM_TO_WRITE: &str = "trusted.mosix.claim.write";
@@ -87,7 +86,7 @@ pub(crate) fn is_mapped_under_lock(path: &[u8]) -> bool {
 impl Guest {
     /// Whether home answers a lock of this kind by fetching the guest.
     pub(super) fn is_fetched_for(&self, node: u64, kind: i32) -> bool {
-        kind == libc::F_WRLCK && self.home_can(GUARDS) && self.place(node, None).is_ok_and(|place| is_mapped_under_lock(&place.path))
+        kind == libc::F_WRLCK && self.place(node, None).is_ok_and(|place| is_mapped_under_lock(&place.path))
     }
 
     /// Calls `then` when home has all stores through mappings of a file, which the calling request may have locked.
@@ -108,16 +107,8 @@ impl Guest {
         let Some((handle, path)) = handles.iter().max().and_then(|(handle, _)| Some((*handle, self.place(node, None).ok()?.path))) else {
             return then(Err("the file is not open".into()));
         };
-        if !self.maps_uncached.load(Ordering::Relaxed)
-            && lock(&self.files).values().any(|file| (file.job, file.node) == (job, node) && !file.is_cached)
-        {
-            return then(Err("it is not cached, and mapping such a file needs Linux 6.6".into()));
-        }
         if is_for_monitors(&path) {
             return then(Ok(()));
-        }
-        if !self.home_can(GUARDS) {
-            return then(Err("its home runs an older version, which cannot keep others from opening it".into()));
         }
         self.revoke_deferral(node);
         if is_writable {

@@ -515,11 +515,6 @@ impl Names {
         idle.into_iter().for_each(|number| self.forget(number));
     }
 
-    /// The last change that has been taken in.
-    pub(super) fn applied(&self) -> u64 {
-        self.applied
-    }
-
     /// The kernel's number of an inode, or the one that it would most likely get.
     pub(super) fn number_of(&self, inode: &Inode) -> u64 {
         self.numbers.get(inode).copied().unwrap_or(inode.number)

@@ -13,7 +13,7 @@ use super::names::{Moment, Names};
 use super::programs;
 use crate::holder::order::barrier::Lane;
 use crate::lock;
-use crate::trees::protocol::{CLOSE_DEFERRED, Call, DEFER_CLOSE, EXECUTES, READ_AHEAD, UNCACHED_CLOSE, Value};
+use crate::trees::protocol::{Call, EXECUTES, Value};
 
 /// Flags of open(2) that make no difference to a file that is only read.
 const IGNORED: i32 = libc::O_CLOEXEC | libc::O_LARGEFILE | LARGE_FILE | libc::O_NOATIME | libc::O_NONBLOCK | libc::O_NOFOLLOW;
@@ -65,8 +65,8 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i3
     let executes = flags & EXECUTES != 0;
     let mut names = lock(&guest.names);
     let is_known = only_reads(flags) && guest.trusts(user) && names.grant_open(node, user.uid, handle);
-    let defers = may_defer(guest, user, flags) && names.request_deferral(node, *user, handle, false);
-    let call = Call::Open { file, flags: if defers { flags | DEFER_CLOSE } else { flags }, handle, is_new: names.is_new(node) };
+    let defers_close = may_defer(guest, user, flags) && names.request_deferral(node, *user, handle, false);
+    let call = Call::Open { file, flags, handle, is_new: names.is_new(node), defers_close, is_read_ahead: false };
     if is_known {
         // Under the lock: whoever finds the granted open must be able to wait for it.
         guest.open_later(handle);
@@ -74,10 +74,10 @@ fn ask_home(guest: &Arc<Guest>, (user, tid): (Caller, u32), node: u64, flags: i3
         let how = opened(guest, user, (node, handle), true, flags);
         guest.when_readable(node, move || reply.opened(FileHandle(handle), how));
         // Reads that have locked pages wait for this answer.
-        return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, mut result| {
+        return guest.call_with(Delivery::AtOnce, user, call, move |guest, moment, result| {
             let mut names = lock(&guest.names);
             names.confirm_open(handle);
-            settle(&mut names, (node, handle), moment, &mut result);
+            settle(&mut names, (node, handle), moment, &result);
             if let Ok(Value::Opened { attributes, .. }) = result {
                 // The attributes of a file that has changed meanwhile must reach the guest in order.
                 let as_of = if names.shown(node).is_some() { moment.as_of } else { 0 };
@@ -116,7 +116,7 @@ fn read_ahead(guest: &Arc<Guest>, user: Caller, node: u64) {
     // Under the lock: an open that finds the request must be able to wait for it.
     guest.open_later(handle);
     drop(names);
-    let call = Call::Open { file, flags: libc::O_RDONLY | DEFER_CLOSE | READ_AHEAD, handle, is_new: true };
+    let call = Call::Open { file, flags: libc::O_RDONLY, handle, is_new: true, defers_close: true, is_read_ahead: true };
     guest.call(user, call, move |guest, moment, mut result| {
         let mut names = lock(&guest.names);
         let contents = record(&mut names, (node, handle), (user, libc::O_RDONLY), moment, &mut result);
@@ -133,13 +133,9 @@ fn read_ahead(guest: &Arc<Guest>, user: Caller, node: u64) {
     });
 }
 
-/// Takes home's consent to a deferred close out of its answer.
-fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result: &mut Result<Value, Errno>) -> bool {
-    let mut is_granted = false;
-    if let Ok(Value::Opened { attributes, .. }) = result {
-        is_granted = attributes.mode & CLOSE_DEFERRED != 0 && names.is_as_of(node, moment);
-        attributes.mode &= !CLOSE_DEFERRED;
-    }
+/// Records whether home has consented to a deferred close, and returns that.
+fn settle(names: &mut Names, (node, handle): (u64, u64), moment: Moment, result: &Result<Value, Errno>) -> bool {
+    let is_granted = matches!(result, Ok(Value::Opened { is_close_deferred: true, .. })) && names.is_as_of(node, moment);
     names.deferred.settle(node, handle, is_granted);
     is_granted
 }
@@ -153,7 +149,7 @@ fn record(
     result: &mut Result<Value, Errno>,
 ) -> Option<Contents> {
     let is_granted = settle(names, (node, handle), moment, result);
-    let Ok(Value::Opened { attributes, is_watched, contents }) = result else { return None };
+    let Ok(Value::Opened { attributes, is_watched, contents, .. }) = result else { return None };
     if flags & libc::O_TRUNC == 0 {
         names.compare(node, attributes);
     }
@@ -169,7 +165,7 @@ fn record(
 pub(super) fn release(guest: &Arc<Guest>, user: Caller, node: u64, handle: u64) {
     guest.long_writes.release(handle);
     let file = guest.remove(handle);
-    let may_drop = file.is_some_and(|file| !file.is_written) && guest.home_can(UNCACHED_CLOSE);
+    let may_drop = file.is_some_and(|file| !file.is_written);
     lock(&guest.names).close(node, handle, file.is_some_and(|file| file.is_cached));
     let guest = guest.clone();
     guest.clone().when_open(handle, move || {

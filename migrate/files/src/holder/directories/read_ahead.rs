@@ -69,7 +69,7 @@ impl ReadAhead {
         names
     }
 
-    /// A predicted file could not be kept: it is unreadable or has a writer, or home is older or short of descriptors.
+    /// A predicted file could not be kept: it is unreadable or has a writer, or home is short of descriptors.
     pub(super) fn pause(&mut self) {
         self.paused += PAUSE;
     }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use super::guest::{Guest, NOBODY};
 use crate::lock;
-use crate::trees::protocol::{Call, FINDS_PATHS, Value};
+use crate::trees::protocol::{Call, Value};
 
 impl Guest {
     /// Follows the [displaced](super::names::Names::displaced) directories. Nothing waits for that.
     pub(super) fn follow_renames(self: &Arc<Self>) {
         let displaced = std::mem::take(&mut lock(&self.names).displaced);
-        if !displaced.is_empty() && self.home_can(FINDS_PATHS) {
+        if !displaced.is_empty() {
             let guest = self.clone();
             // Until then the kernel may take the new name for absent.
             self.invalidator.wait(Box::new(move || displaced.into_iter().for_each(|node| guest.follow_rename(node))));

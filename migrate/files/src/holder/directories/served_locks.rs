@@ -11,13 +11,13 @@ use crate::holder::shared::Shared;
 use crate::holder::shared_descriptors::handles::Holder;
 use crate::lock;
 use crate::protocol::{Done, Lock, Owner, What};
-use crate::trees::protocol::{Call, Inode, REOPENS};
+use crate::trees::protocol::{Call, Inode};
 
 impl Guest {
     /// The job's description through which this lock must be taken, if any. May wait for home.
     pub(super) fn served_for(&self, job: &Job, node: u64, asked: &Lock) -> Option<u16> {
         let inode = lock(&self.names).place(node)?.inode;
-        if !job.has_served(inode.number) || !self.home_can(REOPENS) {
+        if !job.has_served(inode.number) {
             return None;
         }
         if let Ok(Done::Count(file)) = job.ask(ToJob::ServedFor(inode, *asked)) { file.try_into().ok() } else { None }

@@ -2,7 +2,6 @@
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
@@ -10,14 +9,14 @@ use fuser::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::behind::{Answer, Behind};
-use super::guest::{Delivery, Guest, NOBODY};
+use super::guest::{Delivery, Guest};
 use super::job::Caller;
 use crate::environment::JobId;
 use crate::holder::order::counter::Counted;
 use crate::holder::room::{Key, SPARE_ATTRIBUTE, spare_bytes};
 use crate::holder::shared_descriptors::delegation::wait_for;
 use crate::lock;
-use crate::trees::protocol::{Attributes, Call, Changes, Entry, MAY_LEAVE, Place, STORES_ALL, Value};
+use crate::trees::protocol::{Attributes, Call, Changes, Entry, Place, Value};
 
 /// Nothing waits longer than two of these.
 const LOOK: Duration = Duration::from_millis(2);
@@ -25,25 +24,11 @@ const LOOK: Duration = Duration::from_millis(2);
 const EACH_WAITS: i32 = libc::O_DIRECT | libc::O_SYNC | libc::O_DSYNC;
 
 impl Guest {
-    /// Asks whether home can do several things by one call, and tells whether it may end its watch over a folder: the kernel would take all names in it for
-    /// deleted if it had to forget them.
-    pub(crate) fn ask_abilities(self: &Arc<Self>) {
-        let question = if self.invalidator.asks_again.load(Ordering::Relaxed) { MAY_LEAVE.to_vec() } else { Vec::new() };
-        self.call(NOBODY, Call::Root(question), |guest, _, result| {
-            guest.abilities.store(if let Ok(Value::Count(abilities)) = result { abilities } else { 0 }, Ordering::Relaxed);
-        });
-    }
-
-    /// Home knows what came with this ability, and earlier ones.
-    pub(super) fn home_can(&self, ability: u64) -> bool {
-        self.abilities.load(Ordering::Relaxed) >= ability
-    }
-
     /// The guest has opened a file whose changes by others home reports; `is_new`: it may have made or emptied it.
     pub(super) fn may_write(&self, file: (u64, u64), user: Caller, flags: i32, attributes: Attributes, is_new: bool) {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & EACH_WAITS == 0 && !lock(&self.names).is_also_served(file.0);
         // A write may clear these bits.
-        if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG && self.home_can(STORES_ALL) {
+        if writes && attributes.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID) == libc::S_IFREG {
             let is_new = is_new && attributes.size == 0 && attributes.links <= 1;
             lock(&self.behind).add(file, user, is_new.then_some(attributes));
             let account = (attributes.inode.device, attributes.uid, attributes.gid);
@@ -231,7 +216,7 @@ impl Guest {
             | Call::Space(_)
             | Call::Check(_)
             | Call::Await(_) => return 0,
-            Call::Store { .. } | Call::StoreAll(_) | Call::Claim { .. } | Call::Groups(_) | Call::IsServed(_) => return 0,
+            Call::StoreAll(_) | Call::Claim { .. } | Call::Groups(_) | Call::IsServed(_) => return 0,
             // Whoever sees this sees all that the guest did before.
             Call::Make { .. }
             | Call::Create { .. }

@@ -14,7 +14,7 @@ use super::job::Caller;
 use crate::environment::JobId;
 use crate::holder::long_writes::{Action, Piece};
 use crate::lock;
-use crate::trees::protocol::{Call, ECHOES, FRAGMENTS, Value};
+use crate::trees::protocol::{Call, Value};
 
 /// Maximum size of one copy at home, during which the guest's other calls lack a thread there.
 const MAX_STEP_BYTES: u64 = 64 << 20;
@@ -25,11 +25,9 @@ const MAX_COPY_BYTES: u64 = 0x7fff_f000;
 pub(super) fn write(guest: &Arc<Guest>, user: Caller, node: u64, piece: Piece<'_>, flags: i32, reply: ReplyWrite) {
     let Piece { tid, handle, offset, bytes } = piece;
     let (length, appends) = (bytes.len() as u32, flags & libc::O_APPEND != 0);
-    if guest.home_can(ECHOES) {
-        guest.job(user.job).before_write(tid, bytes);
-    }
+    guest.job(user.job).before_write(tid, bytes);
     if appends && flags & libc::O_DIRECT == 0 && !is_cached(guest, handle) {
-        match guest.long_writes.begin(piece, || guest.home_can(FRAGMENTS)) {
+        match guest.long_writes.begin(piece, false) {
             Action::Acknowledge(count) => return reply.written(count),
             Action::Write(Cow::Owned(whole)) => return write_through(guest, user, node, piece, (None, whole), false, reply),
             Action::Write(Cow::Borrowed(_)) => {}

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mosix_order::Gate;
+use mosix_protocol::order::Gate;
 
 use crate::holder::shared_descriptors::handles;
 

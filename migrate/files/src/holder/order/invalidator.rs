@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -52,8 +51,6 @@ pub(crate) struct Invalidator {
     trees: Option<TreeMount>,
     /// The devices of the file systems with cached descriptors.
     descriptions: Vec<OwnedFd>,
-    /// The kernel can be made to ask again where a name leads, and forgets nothing if it is the same.
-    pub(crate) asks_again: AtomicBool,
     /// Does a [`Task::Trees`].
     pub(crate) refresh_trees: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -88,7 +85,6 @@ impl Invalidator {
             has_work: Condvar::new(),
             trees: trees.map(mount).transpose()?,
             descriptions,
-            asks_again: AtomicBool::default(),
             refresh_trees: OnceLock::new(),
         });
         invalidator.add_worker(&mut lock(&invalidator.state))?;
@@ -261,10 +257,9 @@ impl Invalidator {
             }
         }
         let Some((end, trees)) = lock(&self.state).leases_end.filter(|_| !names.is_empty()).zip(self.trees.as_ref()) else { return };
-        let asks_again = self.asks_again.load(Ordering::Relaxed);
-        trees.names.drop_names(&names, asks_again, Duration::ZERO);
+        trees.names.drop_names(&names, Duration::ZERO);
         std::thread::sleep(end.saturating_duration_since(Instant::now()));
         // A lease that has begun late, because its thread had no CPU, has not ended yet.
-        trees.names.drop_names(&names, asks_again, NAME_TIMEOUT);
+        trees.names.drop_names(&names, NAME_TIMEOUT);
     }
 }

@@ -8,7 +8,7 @@ use crate::holder::directories::answers::sized;
 use crate::holder::directories::attributes::{is_served, served_names};
 use crate::holder::shared::Shared;
 use crate::protocol::{Done, UserCall, What};
-use crate::trees::protocol::{USER_CALLS, User, Value};
+use crate::trees::protocol::{User, Value};
 
 pub(super) fn get(shared: &Shared, user: User, node: INodeNo, name: &[u8], size: u32, reply: ReplyXattr) {
     let result = match pipes::size_call(name) {
@@ -35,7 +35,7 @@ pub(super) fn set(shared: &Shared, user: User, node: INodeNo, name: &[u8], value
 
 /// A program that is being started needs the answer even if the guest is about to be frozen.
 fn ask_for_device(shared: &Shared, user: User, node: INodeNo) -> Result<Vec<u8>, Errno> {
-    let shown = shared.shown(node).filter(|_| shared.home.can(USER_CALLS)).ok_or(Errno::EOPNOTSUPP)?;
+    let shown = shared.shown(node).ok_or(Errno::EOPNOTSUPP)?;
     match shared.home.ask(shared.open_description(&shown), &What::As(user, UserCall::GetAttribute(DEVICE_ATTRIBUTE.into()))) {
         Ok(Done::Bytes(bytes)) => Ok(bytes),
         _ => Err(Errno::ENODATA),

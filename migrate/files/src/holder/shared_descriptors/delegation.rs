@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::unlock_rate::UnlockRate;
@@ -72,8 +72,6 @@ pub(crate) struct Delegations {
     home: Arc<Home>,
     /// Open files that have seen a [`LockCall`].
     files: Mutex<BTreeMap<Key, File>>,
-    /// Whether home is of a version that delegates.
-    is_offered: OnceLock<bool>,
 }
 
 #[derive(Default)]
@@ -124,7 +122,7 @@ impl Held {
 
 impl Delegations {
     pub(crate) fn new(home: Arc<Home>) -> Arc<Self> {
-        Arc::new(Self { home, files: Mutex::default(), is_offered: OnceLock::new() })
+        Arc::new(Self { home, files: Mutex::default() })
     }
 
     /// Tells `then` who answers a call: at once, or on a thread that may wait when a delegation has been taken or returned.
@@ -171,9 +169,7 @@ impl Delegations {
 
     /// The life of one delegation, on a thread of its own. The file is [`State::Changing`], and the owner has no lock.
     fn hold(&self, key: Key, description: Description, owner: Owner, coherence: &impl Coherence) {
-        let is_offered = *self.is_offered.get_or_init(|| self.home.ask(NO_FILE, &What::Poll) == Ok(Done::Nothing));
-        let taken = is_offered.then(|| self.ask(description, Delegation::Take(owner)));
-        let Some(Ok(Done::Delegated(cover))) = taken else { return self.enter(key, State::AtHome) };
+        let Ok(Done::Delegated(cover)) = self.ask(description, Delegation::Take(owner)) else { return self.enter(key, State::AtHome) };
         coherence.refresh();
         let (recall, recalled) = channel();
         let (by_home, (tell, has_rival)) = (recall.clone(), channel());

@@ -26,7 +26,7 @@ use crate::holder::server::Shown;
 use crate::holder::shared::{Patience, Shared};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Lock, Place, Stat, UserCall, What};
-use crate::trees::protocol::{APPENDS, Call as TreeCall, Changes, SETS_SERVED, Space, User};
+use crate::trees::protocol::{Call as TreeCall, Changes, Space, User};
 use crate::trees::{time, user_of};
 
 /// Names and their files never change; what fstat(2) says does, and is never kept.
@@ -301,9 +301,6 @@ impl Filesystem for FileSystem {
     }
 
     fn fallocate(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, bytes: u64, mode: i32, reply: ReplyEmpty) {
-        if !self.0.home.can(APPENDS) {
-            return reply.error(Errno::EOPNOTSUPP);
-        }
         self.before_change(request, node);
         self.0.home.rooms.spend(bytes);
         let allocate = What::Allocate { mode: mode.cast_unsigned(), offset, bytes };
@@ -312,7 +309,7 @@ impl Filesystem for FileSystem {
 
     fn statfs(&self, _request: &Request, node: INodeNo, reply: ReplyStatfs) {
         // Before the guest runs it is CRIU that asks, which needs only the type.
-        let shown = self.0.shown(node).filter(|_| self.0.is_running() && self.0.home.can(APPENDS));
+        let shown = self.0.shown(node).filter(|_| self.0.is_running());
         match shown.map(|shown| self.0.home.ask(self.0.open_description(&shown), &What::Space)) {
             Some(Ok(Done::Space(space))) => tell_space(reply, &space),
             _ => tell_space(reply, &Space { block_sizes: (4096, 4096), name_bytes: 255, ..Space::default() }),
@@ -470,9 +467,6 @@ impl FileSystem {
     /// Changes attributes with the user's rights at home.
     fn set(&self, user: User, node: INodeNo, changes: Changes) -> Result<FileAttr, Errno> {
         let shown = self.0.shown(node).filter(|shown| !shown.stream && self.0.is_running()).ok_or(Errno::EPERM)?;
-        if !self.0.home.can(SETS_SERVED) {
-            return Err(Errno::EPERM);
-        }
         self.change(self.0.open_description(&shown), &What::Tree(user, Box::new(TreeCall::SetServed(changes))))?;
         self.0.attributes(node)
     }

@@ -8,7 +8,6 @@ use mosix_sys::procfs::{self, fdinfo, number, open_flags};
 
 use crate::lock;
 use crate::protocol::{Jump, Place};
-use crate::sys;
 
 /// Which description a handle is, once that is known.
 #[derive(Debug)]
@@ -166,7 +165,7 @@ impl Holder {
     }
 
     pub(crate) fn has(self, copy: Copy) -> bool {
-        sys::is_same((copy.pid, copy.fd), (self.pid, self.fd))
+        mosix_sys::sys::is_same_description((copy.pid, copy.fd), (self.pid, self.fd))
     }
 }
 

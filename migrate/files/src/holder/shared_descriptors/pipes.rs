@@ -20,7 +20,7 @@ pub fn is_served_pipe(link: &Path) -> bool {
     statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::BLOCKS).is_ok_and(|found| found.stx_blocks == PIPE_BLOCKS)
 }
 
-/// The number of bytes in a served pipe; 0 if its home is too old to tell. The kernel answers `FIONREAD` itself, so this goes by statfs(2).
+/// The number of bytes in a served pipe. The kernel answers `FIONREAD` itself, so this goes by statfs(2).
 #[must_use]
 pub fn unread_bytes(link: &Path) -> u64 {
     statvfs(link).map_or(0, |space| space.f_blocks)
@@ -29,7 +29,7 @@ pub fn unread_bytes(link: &Path) -> u64 {
 /// Makes `F_SETPIPE_SZ` at home for user `uid`, or `F_GETPIPE_SZ` without `bytes`.
 ///
 /// # Errors
-/// The `errno` of the call; `EOPNOTSUPP` if home is too old.
+/// The `errno` of the call.
 pub fn pipe_size(link: &Path, uid: u32, bytes: Option<u32>) -> Result<u32, i32> {
     let (name, mut size) = (format!("{SIZE_PREFIX}{uid}{}", bytes.map(|bytes| format!(".{bytes}")).unwrap_or_default()), [0; 4]);
     getxattr(link, name, &mut size).map_err(rustix::io::Errno::raw_os_error)?;

@@ -27,7 +27,6 @@ use super::handles::Holder;
 use super::unlock_rate::UnlockRate;
 use crate::holder::maps;
 use crate::lock;
-use crate::sys;
 
 /// Visits for one file. Each restarts the time limits of waits such as epoll_wait(2).
 const MAX_VISITS: u32 = 16;
@@ -65,7 +64,9 @@ impl Unlocks {
 pub(crate) fn reopen(pid: i32, node: u16, real: &File, holders: impl Fn() -> Vec<Holder> + Sync, answer: impl FnOnce()) -> bool {
     let replaceable = || {
         let holders = holders();
-        let is_shared = |(at, one): (usize, &Holder)| holders[..at].iter().any(|other| sys::is_same((pid, one.fd), (pid, other.fd)));
+        let is_shared = |(at, one): (usize, &Holder)| {
+            holders[..at].iter().any(|other| mosix_sys::sys::is_same_description((pid, one.fd), (pid, other.fd)))
+        };
         // Separate descriptions could not keep a common position, and a mapping would keep the served file in use.
         let is_private = holders.iter().all(|holder| holder.pid == pid) && !holders.iter().enumerate().any(is_shared);
         let is_free = is_private && !maps::anybody(|pid| maps::has_mapped(pid, node)) && !is_locked(real);

@@ -18,7 +18,7 @@ use crate::holder::shared::FolderTrees;
 use crate::holder::write_queue::{Queued, Then, WriteQueue};
 use crate::lock;
 use crate::protocol::{CHUNK_BYTES, Done, Jump, Place, UserCall, What};
-use crate::trees::protocol::{USER_CALLS, User};
+use crate::trees::protocol::User;
 
 /// Most bytes of a file that home has not written yet. Whoever writes more waits.
 const MAX_UNWRITTEN_BYTES: usize = 4 * CHUNK_BYTES as usize;
@@ -127,8 +127,7 @@ impl WriteBehind {
         let Some(output) = self.outputs.get(&file) else { return false };
         let ask = || {
             let question = What::As(user, UserCall::GetAttribute(SPARE_ATTRIBUTE.into()));
-            let done = if self.home.can(USER_CALLS) { self.home.ask(file, &question) } else { Err(libc::EOPNOTSUPP) };
-            if let Done::Bytes(value) = done? { Ok(value) } else { Err(libc::EIO) }
+            if let Done::Bytes(value) = self.home.ask(file, &question)? { Ok(value) } else { Err(libc::EIO) }
         };
         self.home.rooms.fit(Key::Description(file), bytes, || spare_bytes(ask())) || {
             self.finish(file);

@@ -11,7 +11,6 @@ use crate::holder::long_writes::{Action, Piece};
 use crate::holder::order::Target;
 use crate::holder::shared::Shared;
 use crate::protocol::{Done, Place, UserCall, What};
-use crate::trees::protocol::FRAGMENTS;
 use crate::trees::user_of;
 
 pub(super) fn write(shared: &Arc<Shared>, request: &Request, piece: Piece<'_>, flags: OpenFlags, reply: ReplyWrite) {
@@ -48,8 +47,7 @@ fn to_shared_file(
     flags: OpenFlags,
     reply: ReplyWrite,
 ) {
-    let is_supported = || flags.0 & libc::O_DIRECT == 0 && (shared.home.own(file).is_some() || shared.home.can(FRAGMENTS));
-    let mut bytes = match shared.long_writes.begin(piece, is_supported) {
+    let mut bytes = match shared.long_writes.begin(piece, flags.0 & libc::O_DIRECT != 0) {
         Action::Write(bytes) => bytes.into_owned(),
         Action::Acknowledge(count) => return reply.written(count),
     };

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use mosix_protocol::agent::extension::Stamp;
+use mosix_protocol::agent::Stamp;
 use rustix::fs::{
     Access, AtFlags, CWD, FallocateFlags, FileType, Gid, Mode, OFlags, RawDir, RenameFlags, ResolveFlags, SeekFrom, StatxFlags, Timestamps,
     Uid, openat, openat2, statx,
@@ -43,8 +43,8 @@ use crate::protocol::{CHUNK_BYTES, Done, Lock, Owner, UserCall, What};
 use crate::trees::groups::Groups;
 use crate::trees::openers::{Opener, id_of, openers};
 use crate::trees::protocol::{
-    ABILITIES, Attributes, CLOSE_DEFERRED, Call, Changes, DEFER_CLOSE, EXECUTES, Entry, Inode, Listing, MAX_LISTING_BYTES, MAY_LEAVE,
-    Named, New, News, Outcome, Place, READ_AHEAD, Reference, Step, User, Value,
+    Attributes, Call, Changes, EXECUTES, Entry, Inode, Listing, MAX_LISTING_BYTES, Named, New, News, Outcome, Place, Reference, Step, User,
+    Value,
 };
 
 /// Names that a listing may have, whatever their length.
@@ -265,11 +265,6 @@ impl Calls {
     fn dispatch(&self, user: User, call: Call) -> Result<Value> {
         let nothing = |result: Result<()>| result.map(|()| Value::Nothing);
         match call {
-            Call::Root(path) if path.is_empty() => Ok(Value::Count(ABILITIES)),
-            Call::Root(path) if path == MAY_LEAVE => {
-                self.watch().may_leave();
-                Ok(Value::Count(ABILITIES))
-            }
             Call::Root(path) => self.root(&path).map(Value::Attributes),
             Call::Look(entry) => self.look(&entry).map(Value::Attributes),
             Call::List { folder, after } => self.list(&folder, after).map(Value::Listing),
@@ -311,7 +306,10 @@ impl Calls {
                 rustix::fs::linkat(CWD, link(&found), self.find(&entry.folder)?, name_of(&entry)?, AtFlags::SYMLINK_FOLLOW)?;
                 self.attributes(&found).map(Value::Attributes)
             }
-            Call::Open { file, flags, handle, is_new } => self.open(user, &file, flags, (handle, is_new)),
+            Call::Open { file, flags, handle, is_new, defers_close, is_read_ahead } => {
+                let opened = self.opened(self.open(user, &file, flags, is_read_ahead)?, (handle, is_new))?;
+                if defers_close { self.defer_close(handle, opened) } else { Ok(opened) }
+            }
             Call::Create { entry, flags, mode, umask, handle } => {
                 let creating = OFlags::CREATE | OFlags::NOFOLLOW | (flags_of(flags) & OFlags::EXCL);
                 let (folder, name) = (self.find(&entry.folder)?, name_of(&entry)?);
@@ -363,10 +361,6 @@ impl Calls {
             Call::SetAttribute { file, name, value, flags } => {
                 nothing(set_attribute(&self.find(&file)?, &name, value.as_deref().map(Vec::as_slice), flags))
             }
-            Call::Store { handle, steps } => {
-                steps.into_iter().try_for_each(|step| self.store(handle, step))?;
-                self.attributes(&*self.handle(handle)?).map(Value::Attributes)
-            }
             Call::StoreAll(steps) => Ok(Value::Stored(self.store_all(steps))),
             Call::Claim { handle, is_writable, after } => {
                 self.adopt(handle);
@@ -375,11 +369,7 @@ impl Calls {
             Call::HandOver(descriptors) => {
                 descriptors.iter().for_each(|one| self.adopt(one.handle));
                 let with_files = descriptors.into_iter().map(|one| self.handle(one.handle).map(|file| (one, file)));
-                Ok(self
-                    .owner
-                    .held
-                    .plan_handover(with_files.collect::<Result<_>>()?)
-                    .map_or_else(|error| Value::Refused(error.encode()), |()| Value::Nothing))
+                Ok(self.owner.held.plan_handover(with_files.collect::<Result<_>>()?).map_or_else(Value::Unmovable, |()| Value::Nothing))
             }
             Call::Check(after) | Call::Await(after) => Ok(Value::News(self.news(after))),
             Call::Lock { .. } | Call::TestLock { .. } | Call::LockAndCheck { .. } | Call::SetServed(_) | Call::IsServed(_) => {
@@ -621,37 +611,39 @@ impl Calls {
         self.cache.handles.get(handle).ok_or(Errno::BADF)
     }
 
-    fn open(&self, user: User, place: &Place, flags: i32, handle: (u64, bool)) -> Result<Value> {
+    fn open(&self, user: User, place: &Place, flags: i32, is_read_ahead: bool) -> Result<OwnedFd> {
         let found = self.find(place).or_else(|error| self.find_closing(&place.inode).ok_or(error))?;
         if flags & EXECUTES != 0 {
             rustix::fs::accessat(CWD, link(&found), Access::EXEC_OK, AtFlags::EACCESS)?;
         }
         let open = || open_with(flags, |flags| openat(CWD, link(&found), flags, Mode::empty()));
-        let file = match if flags & READ_AHEAD == 0 { open() } else { unless_guarded(open) } {
+        match if is_read_ahead { unless_guarded(open) } else { open() } {
             // CRIU: see `Held`.
             Err(Errno::ACCESS | Errno::PERM)
                 if user.uid == 0
-                    && flags & READ_AHEAD == 0
+                    && !is_read_ahead
                     && (self.owner.held.has_made(&place.inode)
                         || self.owner.held.allows((place.inode.device, place.inode.number), flags & libc::O_ACCMODE)) =>
             {
                 assume_root().map_err(|_| Errno::ACCESS)?;
-                open()?
+                open()
             }
-            result => result?,
-        };
-        let mut value = self.opened(file, handle)?;
-        if let Value::Opened { attributes, is_watched: true, .. } = &mut value
-            && flags & DEFER_CLOSE != 0
+            result => result,
+        }
+    }
+
+    /// Adds home's consent to the answer to an open, if the close may be deferred.
+    fn defer_close(&self, handle: u64, mut opened: Value) -> Result<Value> {
+        if let Value::Opened { attributes, is_watched: true, is_close_deferred, .. } = &mut opened
             // An empty file is not tested for writers, and often serves as a lock.
             && attributes.size > 0
-            && self.allows_deferral(&*self.handle(handle.0)?)
+            && self.allows_deferral(&*self.handle(handle)?)
         {
-            self.cache.handles.pass(handle.0, &self.owner, &self.cache.owner);
+            self.cache.handles.pass(handle, &self.owner, &self.cache.owner);
             // The end of the job may have closed it just before.
-            attributes.mode |= if self.has_left.load(Ordering::SeqCst) { 0 } else { CLOSE_DEFERRED };
+            *is_close_deferred = !self.has_left.load(Ordering::SeqCst);
         }
-        Ok(value)
+        Ok(opened)
     }
 
     /// Deferred closes must not prolong a claim, or use more than a quarter of the descriptors that all guests of this shim share.
@@ -684,7 +676,7 @@ impl Calls {
         let watch = self.watch().file(&file);
         let result = look_at(&*file).map(|found| {
             let contents = if is_new && watch != 0 { contents(&file, &found).map(Into::into) } else { None };
-            Value::Opened { attributes: attributes(&found, watch), is_watched: watch != 0, contents }
+            Value::Opened { attributes: attributes(&found, watch), is_watched: watch != 0, is_close_deferred: false, contents }
         });
         if result.is_err() || !self.cache.handles.add(handle, &file, &self.owner) {
             self.watch().release(file.as_fd());

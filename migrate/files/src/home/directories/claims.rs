@@ -17,7 +17,7 @@ use crate::lock;
 use crate::sys;
 use crate::trees::openers::{FileId, Opener, id_of, openers};
 
-/// The waits for other guests to give up their [deferred closes](crate::trees::protocol::DEFER_CLOSE), which a new writer has revoked.
+/// The waits for other guests to give up their deferred closes, which a new writer has revoked.
 const REVOCATION_PAUSES_MS: &[u64] = &[10, 30, 100];
 
 impl Held {

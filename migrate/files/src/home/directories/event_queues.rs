@@ -1,4 +1,4 @@
-//! The fanotify groups of a [`Watch`](super::watch::Watch). Since Linux 6.8 a group can mark a btrfs subvolume, if it marks nothing else.
+//! The fanotify groups of a [`Watch`](super::watch::Watch). A group can mark a btrfs subvolume, if it marks nothing else.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,8 +3,7 @@
 //! The guest's socket exists only in the kernel of its holder, so a socket of home listens at the same path. A connection to it recalls the guest,
 //! whose restore replaces the file. The connection is then relayed to the new socket, with the descriptors that are sent.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,13 +12,11 @@ use std::sync::{Arc, Weak};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
+use mosix_sys::descriptors::{receive_message, send_message};
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::fs::{AtFlags, Mode, OFlags, fchmod, fstat, openat, statat};
 use rustix::io::{Errno, Result};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    SocketAddrUnix, SocketFlags, SocketType, bind, listen, recvmsg, sendmsg, socket_with,
-};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with};
 
 use super::service::Held;
 use super::syscalls::link;
@@ -32,9 +29,6 @@ const CHECK_MS: u16 = 1000;
 const WAITING_CHECK: Duration = Duration::from_millis(20);
 /// Maximum wait of a connection: enough to fetch a large process over a slow link.
 const LONGEST_DELAY: Duration = Duration::from_secs(300);
-/// `SCM_MAX_FD`.
-const MAX_DESCRIPTORS: usize = 253;
-
 static SOCKETS: AtomicUsize = AtomicUsize::new(0);
 
 /// One of the [`MAX_SOCKETS`].
@@ -126,28 +120,20 @@ impl Place {
 
 fn relay(client: &UnixStream, server: &UnixStream, _slot: Slot) {
     let pump = |from: &UnixStream, to: &UnixStream| {
-        while matches!(pass_message(from, to), Ok(1..) | Err(Errno::INTR)) {}
+        while matches!(pass_message(from, to), Ok(1..)) {}
         let _ = (to.shutdown(Shutdown::Write), from.shutdown(Shutdown::Read));
     };
     std::thread::scope(|scope| Builder::new().spawn_scoped(scope, || pump(client, server)).into_iter().for_each(|_| pump(server, client)));
 }
 
 /// Returns the number of bytes.
-fn pass_message(from: &UnixStream, to: &UnixStream) -> Result<usize> {
+fn pass_message(from: &UnixStream, to: &UnixStream) -> std::io::Result<usize> {
     let mut bytes = [0; 16 << 10];
-    let [mut received, mut sent] = [[MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))]; 2];
-    let mut control = RecvAncillaryBuffer::new(&mut received);
-    let count = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
-    let of_message = |message| if let RecvAncillaryMessage::ScmRights(fds) = message { Some(fds) } else { None };
-    let owned: Vec<OwnedFd> = control.drain().filter_map(of_message).flatten().collect();
-    let fds: Vec<BorrowedFd<'_>> = owned.iter().map(AsFd::as_fd).collect();
-    let (mut control, mut rest) = (SendAncillaryBuffer::new(&mut sent), &bytes[..count]);
-    if !fds.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(&fds));
-    }
+    let received = receive_message(from.as_fd(), &mut bytes, RecvFlags::empty())?;
+    let (count, mut fds) = (received.bytes, received.descriptors.iter().map(AsFd::as_fd).collect::<Vec<_>>());
+    let mut rest = &bytes[..count];
     while !rest.is_empty() {
-        rest = &rest[rustix::io::retry_on_intr(|| sendmsg(to, &[IoSlice::new(rest)], &mut control, SendFlags::NOSIGNAL))?..];
-        control.clear();
+        rest = &rest[send_message(to.as_fd(), rest, &std::mem::take(&mut fds), SendFlags::empty())?..];
     }
     Ok(count)
 }

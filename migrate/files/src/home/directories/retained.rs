@@ -10,7 +10,7 @@ use crate::trees::protocol::Inode;
 
 /// Maximum number of retained files, and of retired ones.
 pub(super) const MAX_RETAINED: usize = 2048;
-/// How long an `open` that an older holder granted before its acknowledgement may take to be executed.
+/// How long a retired file stays after the acknowledgement, for a call whose path the guest's kernel has resolved before the change.
 const GRACE: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]

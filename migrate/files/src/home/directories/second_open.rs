@@ -27,7 +27,6 @@ use crate::holder::shared_descriptors::handles::name_of;
 use crate::home::fanotify_groups;
 use crate::home::lock_gate;
 use crate::protocol::{Lock, Owner};
-use crate::sys;
 use crate::trees::openers::{FileId, id_of, openers};
 
 /// A served file with one description, which only the group has.
@@ -113,7 +112,7 @@ impl ServedFile {
         let is_restorer = |other: i32| procfs::text(other, "comm").is_ok_and(|name| ["mosix-agent\n", "criu\n"].contains(&name.as_str()));
         let is_guest = |other: i32| held.guards.is_own(other) && innermost_pid(other) != Some(1) && !is_restorer(other);
         let mut own = procfs::fds(pid).unwrap_or_default().into_iter().filter(|fd| procfs::inode_of(pid, *fd) == Some(self.id.1));
-        if !fds.windows(2).all(|pair| sys::is_same((pid, pair[0]), (pid, pair[1]))) {
+        if !fds.windows(2).all(|pair| mosix_sys::sys::is_same_description((pid, pair[0]), (pid, pair[1]))) {
             Err("it has several open file descriptions".into())
         } else if maps::anybody(|other| is_guest(other) && uses_it(other)) {
             Err("it is mapped, or shared with a relative".into())

@@ -11,7 +11,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 
-use mosix_protocol::agent::extension::Stamp;
+use mosix_protocol::agent::Stamp;
 use mosix_sys::procfs;
 use nix::sched::{CloneFlags, unshare};
 

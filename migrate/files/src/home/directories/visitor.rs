@@ -1,9 +1,9 @@
 //! Keeps a process stopped under ptrace, and makes it take locks and descriptors.
 
 use std::fs::File;
-use std::io::{self, IoSlice};
+use std::io;
 use std::mem::offset_of;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use mosix_sys::sys::{fd_of, read_memory, write_memory};
 use mosix_sys::{Stopped, Threads, VisitError, procfs, visit_blocked};
-use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
@@ -175,9 +174,8 @@ fn pass(stopped: &mut Stopped, pid: i32, memory: u64, file: &File) -> io::Result
     let (header, control) = (memory + 64, memory + 256);
     call(stopped, libc::SYS_socketpair, &[libc::AF_UNIX as u64, (libc::SOCK_DGRAM | libc::SOCK_CLOEXEC) as u64, 0, memory])?;
     let (sender, receiver) = (read_descriptor(pid, memory)?, read_descriptor(pid, memory + 4)?);
-    let rights = [file.as_raw_fd()];
     let socket = fd_of(pid, sender as i32)?;
-    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&[0])], &[ControlMessage::ScmRights(&rights)], MsgFlags::empty(), None)?;
+    mosix_sys::descriptors::send(socket.as_fd(), file.as_fd())?;
     call(stopped, libc::SYS_close, &[sender])?;
     // Without a buffer the byte is discarded.
     let mut message = [0; size_of::<libc::msghdr>() / WORD];

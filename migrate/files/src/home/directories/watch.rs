@@ -86,9 +86,7 @@ struct Known {
     descriptions: Weak<Descriptions>,
     /// For events.
     buffer: Vec<u8>,
-    /// The guest's end can be told that a folder is not watched any more.
-    may_leave: bool,
-    /// Such folders, by their keys.
+    /// Folders that are not watched any more, by their keys.
     left: HashMap<Vec<u8>, Left>,
     /// Some of them still have their marks.
     has_marks: bool,
@@ -373,11 +371,6 @@ impl Watch {
         lock(&self.known).retained = Retained::default();
     }
 
-    /// The guest understands [`ends_watch`](crate::trees::protocol::Change::ends_watch).
-    pub(super) fn may_leave(&self) {
-        lock(&self.known).may_leave = true;
-    }
-
     /// Some folders are not watched any more, but still have their marks.
     pub(super) fn has_left(&self) -> bool {
         lock(&self.known).has_marks
@@ -640,7 +633,7 @@ impl Known {
         for (handle, name) in &event.objects {
             let Some(object) = self.objects.get_mut(*handle) else { continue };
             object.unseen += 1;
-            if self.may_leave && object.is_folder && object.unseen > object.max_unseen {
+            if object.is_folder && object.unseen > object.max_unseen {
                 self.log.end(object.number);
                 let left = Left { at: Instant::now(), max_unseen: object.max_unseen, has_mark: true };
                 self.left.extend(self.objects.remove_entry(*handle).map(|(handle, _)| (handle, left)));
@@ -657,7 +650,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::trees::protocol::Change;
 
     #[test]
     fn others_changes_are_seen_when_their_call_returns() {
@@ -731,10 +723,6 @@ mod tests {
         }
         // The kernel reports several changes of one file as one.
         let work = || (0..2 * MAX_UNSEEN).for_each(|name| fs::write(dir.path().join(name.to_string()), "new").unwrap());
-        work();
-        assert!(!watch.since(0, |_| false).changes.unwrap().iter().any(Change::ends_watch), "an older guest could not be told");
-        watch.may_leave();
-        watch.folder(folder.as_fd());
         work();
         let news = watch.since(0, |_| false);
         assert!(matches!(news.changes.as_deref(), Some([change]) if change.ends_watch() && change.watch == number));

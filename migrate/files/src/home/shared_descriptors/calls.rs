@@ -51,6 +51,8 @@ pub fn execute(file: &File, what: &What) -> Result<Done, i32> {
         | What::Fragment { .. }
         | What::As(..)
         | What::Cached(..)
+        | What::NextJob
+        | What::Environment
         | What::Delegation(..) => {
             return Err(libc::ENOSYS);
         }

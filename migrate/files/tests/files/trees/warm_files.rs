@@ -103,7 +103,9 @@ fn an_open_that_overtakes_a_close_finds_a_replaced_file() {
     };
     let folder = place(home.path(), Call::Root(home.path().as_os_str().as_encoded_bytes().into()));
     let file = place(&home.path().join("file"), Call::Look(Entry { folder, name: "file".into() }));
-    let open = |handle| call(Call::Open { file: file.clone(), flags: libc::O_RDONLY, handle, is_new: false });
+    let open = |handle| {
+        call(Call::Open { file: file.clone(), flags: libc::O_RDONLY, handle, is_new: false, defers_close: false, is_read_ahead: false })
+    };
     open(1);
     shell(home.path(), "printf new >next; mv next file");
     open(2);

@@ -1,4 +1,4 @@
-//! The body of a placed job that has run nothing of its program. The destination [executes it again](mosix_exec), so nothing is dumped.
+//! The body of a placed job that has run nothing of its program. The destination [executes it again](mosix_transfer::exec), so nothing is dumped.
 //!
 //! Home describes the process in its offer. It then freezes the process, and confirms that the description still holds. From there on the commit
 //! protocol makes sure that exactly one of the two runs, as in any move.
@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::control::Downtime;
 use mosix_attributes::inside::Inside;
 use mosix_criu::freezer::Freezer;
-use mosix_exec::Exec;
 use mosix_files::trees::reopened;
 use mosix_protocol::agent::Carried;
 use mosix_protocol::local::MoveError;
@@ -17,9 +17,9 @@ use mosix_protocol::placement::Unstarted;
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::hold::Hold;
+use mosix_transfer::exec::Exec;
 use mosix_transfer::send::{Check, Sent};
 use mosix_transfer::{files, remote_flush};
-use mosix_wire::control::Downtime;
 
 use super::Body;
 use super::plan_check::{StillAsPlanned, placed};

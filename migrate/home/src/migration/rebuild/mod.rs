@@ -21,8 +21,8 @@ use mosix_protocol::peer::FromHolder;
 use mosix_rebuild::{AtHome, Prepared};
 use mosix_runtime::scheduler::{Refusal, Reservation, closed_record};
 use mosix_transfer::admitted::Admitted;
-use mosix_transfer::failure::classify;
-use mosix_transfer::{Precopy, in_thread};
+use mosix_transfer::failure::{FirstError, classify};
+use mosix_transfer::in_thread;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
 use transfer::Transfer;
@@ -57,6 +57,8 @@ pub enum RebuildEvent {
 /// The destination's state.
 pub(crate) struct Rebuild {
     machine: Destination,
+    /// The error whose text the machine has.
+    error: FirstError,
     /// Set by the admission, unless the guest is at home already.
     reserved: Rc<RefCell<Option<(Reservation, Record)>>>,
     locks: Option<Homecoming>,
@@ -106,6 +108,7 @@ impl DeputyTask {
     pub(super) fn new_rebuild(&self, id: MigrationId) -> Rebuild {
         self.info.borrow_mut().homecoming.attempt = Some(id);
         Rebuild {
+            error: FirstError::default(),
             machine: Destination::new(id.group, id.epoch - 1),
             reserved: Rc::default(),
             locks: None,
@@ -136,6 +139,7 @@ impl DeputyTask {
     /// 4. **Commit.** The processes are built, and run: [`resume`].
     pub(super) async fn rebuild_event(&mut self, id: MigrationId, event: RebuildEvent) {
         let is_current = self.migration.as_ref().is_some_and(|migration| migration.id() == id);
+        let node = self.node.clone();
         let Some(rebuild) = self.rebuild_mut().filter(|_| is_current) else { return };
         let is_open = matches!(rebuild.machine.state(), DestinationState::Admitting | DestinationState::Accepted);
         let input = match event {
@@ -147,9 +151,9 @@ impl DeputyTask {
                     rebuild.locks = locks;
                     rebuild.transfer.prepare().map(|()| Some(On::Admitted))
                 }
-                Err(Refusal { why, record }) => {
+                Err(Refusal { error, record }) => {
                     rebuild.record = record;
-                    Ok(Some(On::Denied { why: MoveError::decode(&why).context(self.node.identity.name()).encode() }))
+                    Ok(Some(On::Denied { why: rebuild.error.keep(error.context(node.identity.name())) }))
                 }
             },
             // 2. Transfer
@@ -165,7 +169,7 @@ impl DeputyTask {
                 result.map(|prepared| rebuild.prepared = Some(prepared)).map(|()| Some(On::Restored)).map_err(Into::into)
             }
         };
-        let mut next = input.unwrap_or_else(|error| Some(On::RestoreFailed { why: classify(&error).encode() }));
+        let mut next = input.unwrap_or_else(|error| Some(On::RestoreFailed { why: self.rebuild_mut()?.error.keep(classify(&error)) }));
         while let Some((input, rebuild)) = next.take().zip(self.rebuild_mut()) {
             rebuild.has_failed |= matches!(input, On::RestoreFailed { .. } | On::StartFailed { .. });
             for action in rebuild.machine.on(id, input).inspect_err(|error| tracing::warn!("{error}")).unwrap_or_default() {
@@ -177,6 +181,7 @@ impl DeputyTask {
     /// Executes an action of the destination, and returns its result.
     async fn act(&mut self, id: MigrationId, action: Do) -> Option<On> {
         let rebuild = self.rebuild()?;
+        let failure = |why| rebuild.error.clone().take(MoveError::failed(why));
         let known = rebuild.record.clone().or_else(|| rebuild.reserved.borrow().as_ref().map(|(_, record)| record.clone()));
         let record = known.unwrap_or_else(|| closed_record(self.node.id(), self.node.features));
         let message = match action {
@@ -188,13 +193,13 @@ impl DeputyTask {
                 return None;
             }
             Do::SendAccepted => FromHolder::Accepted { keys: Vec::new(), record, takes: rebuild.transfer.memory_mode() },
-            Do::SendRefused { why } => FromHolder::Refused { why, record },
+            Do::SendRefused { why } => FromHolder::Refused { error: failure(why), record },
             Do::SendPrepared => FromHolder::Prepared,
             Do::SendDone => FromHolder::Done,
             Do::SendResumed => FromHolder::Resumed,
             Do::SendLost { why } => FromHolder::Lost { why },
-            Do::SendFailed { why } => FromHolder::Failed { why },
-            Do::SendNeverRan { why } => FromHolder::NeverRan { why },
+            Do::SendFailed { why } => FromHolder::Failed { error: failure(why) },
+            Do::SendNeverRan { why } => FromHolder::NeverRan { error: failure(why) },
             Do::SendUnknown => FromHolder::Unknown,
             Do::SendAbortAcked => FromHolder::AbortAcked,
         };
@@ -268,7 +273,7 @@ impl DeputyTask {
             return Ok(None);
         }
         let (channels, criu) = (self.ends_at_home()?, self.node.criu.clone());
-        let kerndat = if let Ok(Precopy::Patched { kerndat, .. }) = self.node.precopy() { Some(kerndat) } else { None };
+        let kerndat = self.node.precopy().ok().map(|precopy| precopy.kerndat);
         let source = self.node.name_of(self.info.borrow().node);
         let is_restricted = self.info.borrow().node != self.node.id() && !self.node.identity.members().role(&source).holds.is_all();
         let admitted = is_restricted.then(|| Admitted::stubs([self.plan.root.pid]));

@@ -10,7 +10,6 @@ use mosix_attributes::carried::{Group, Restored};
 use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::DestinationEvent as On;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
-use mosix_protocol::agent::extension::{self, Extension};
 use mosix_protocol::agent::{CHUNK_BYTES, Reach, ToAgent};
 use mosix_protocol::local::MoveError;
 use mosix_rebuild::{BuildError, Channels, Hooks};
@@ -99,7 +98,7 @@ impl DeputyTask {
                 }
                 Some(On::Started)
             }
-            Err(BuildError::Refused(error)) => Some(On::StartFailed { why: classify(&error).encode() }),
+            Err(BuildError::Refused(error)) => Some(On::StartFailed { why: self.rebuild_mut()?.error.keep(classify(&error)) }),
             Err(BuildError::Lost(error)) => {
                 self.holder.kill_guest();
                 self.lost(&format!("its rebuild at home has failed: {error:#}")).await;
@@ -136,7 +135,7 @@ impl DeputyTask {
         let mut sender = None;
         for message in self.holder.pending() {
             match *message {
-                ToAgent::Data { id: extension::CHANNEL, ref bytes } => sender = Extension::decode(bytes),
+                ToAgent::Sender { pid, uid } => sender = Some((pid, uid)),
                 ToAgent::Data { id, ref bytes } => unread.entry(id).or_default().extend(bytes),
                 ToAgent::EndOfInput { id: crate::TERMINAL } => drop(unread.entry(crate::TERMINAL).or_default()),
                 ToAgent::Connect { .. } => anyhow::bail!(MoveError::transient("it has connections that it has not accepted yet")),
@@ -147,7 +146,7 @@ impl DeputyTask {
                     let value = value.filter(|_| reach != Reach::Group);
                     let info =
                         signal(signo, if value.is_some() { libc::SI_QUEUE } else { libc::SI_USER }, value.unwrap_or(0).cast_unsigned());
-                    let info = if let Some(Extension::Sender { pid, uid }) = sender.take() { info.from_process(pid, uid) } else { info };
+                    let info = if let Some((pid, uid)) = sender.take() { info.from_process(pid, uid) } else { info };
                     signals.extend(receivers.map(|receiver| (*receiver, info)));
                 }
                 _ => {}

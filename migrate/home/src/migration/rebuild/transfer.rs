@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use mosix_api::control::MemoryMode;
 use mosix_commit::MigrationId;
 use mosix_criu::Region;
 use mosix_protocol::agent::Carried;
@@ -19,7 +20,6 @@ use mosix_transfer::page_target::{self, PageTarget, make_stores};
 use mosix_transfer::receive::{adapt, receive};
 use mosix_transfer::{files, in_thread, room};
 use mosix_wire::blocking::{BlockingStream, Breaker};
-use mosix_wire::control::MemoryMode;
 use mosix_wire::tls::Stream;
 use tokio::sync::oneshot;
 
@@ -50,7 +50,7 @@ impl Transfer {
     pub(super) fn new(node: &Node, id: MigrationId) -> Self {
         Self {
             dir: Arc::new(Images(node.images_dir("rebuild", id.group, id.epoch))),
-            mode: node.precopy().map_or(MemoryMode::Images, |precopy| precopy.memory_mode()),
+            mode: node.memory_mode(),
             windows: Arc::new(Windows::new(node.watcher.clone())),
             thread: None,
         }
@@ -74,7 +74,7 @@ impl Transfer {
 
     pub(super) fn prepare(&self) -> Result<()> {
         files::make_dir(self.dir.path())?;
-        if self.mode == MemoryMode::Images { Ok(()) } else { make_stores(self.dir.path()).map(drop) }
+        if self.mode == MemoryMode::Images { Ok(()) } else { make_stores(self.dir.path()) }
     }
 
     /// Starts the thread. Only `stubs` get windows. Unless the rebuild `is_optional`, it waits longer for clocks that have run ahead.

@@ -72,7 +72,6 @@ impl Bench {
     fn delegated(kind: i32) -> (Self, u64) {
         let mut bench = Self::new();
         bench.unlock_until_it_asks();
-        bench.expect(&What::Poll, Ok(Done::Nothing));
         bench.expect(&What::Delegation(None, Delegation::Take(OWNER)), Ok(Done::Delegated(lock_of(OWNER, kind, 0, 0))));
         let recall = bench.question();
         assert_eq!(recall.what, What::Delegation(None, Delegation::AwaitRecall));
@@ -138,15 +137,4 @@ fn none_is_asked_for_while_the_locks_of_the_owner_are_unknown() {
     }
     assert!(!bench.is_local(LockCall::Close));
     assert!(lock(&bench.delegations.files).is_empty(), "a closed file is forgotten");
-}
-
-#[test]
-fn an_older_home_is_asked_nothing_that_it_does_not_know() {
-    let mut bench = Bench::new();
-    bench.unlock_until_it_asks();
-    bench.expect(&What::Poll, Err(libc::EBADF));
-    bench.unlock_until_it_asks();
-    assert!(!bench.is_local(LockCall::Close));
-    bench.home.set_nonblocking(true).unwrap();
-    assert!(receive::<Ask>(&mut bench.home).is_err());
 }

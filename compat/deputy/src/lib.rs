@@ -1,3 +1,0 @@
-//! The released name of `mosix-stub`.
-
-pub use mosix_stub::*;

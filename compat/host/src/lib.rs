@@ -1,3 +1,0 @@
-//! The released name of `mosix-holder`.
-
-pub use mosix_holder::*;

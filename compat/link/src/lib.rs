@@ -1,3 +1,0 @@
-//! The released name of `mosix-protocol`.
-
-pub use mosix_protocol::*;

@@ -1,3 +1,0 @@
-//! The released name of `mosix-runtime`.
-
-pub use mosix_runtime::*;

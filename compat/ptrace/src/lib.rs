@@ -1,3 +1,0 @@
-//! The released name of `mosix-sys`.
-
-pub use mosix_sys::*;
