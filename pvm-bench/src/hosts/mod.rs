@@ -15,8 +15,8 @@ mod site;
 use std::io::Write;
 use std::path::Path;
 
+use mosix_api::control::{Stats, Status};
 use mosix_lab::{StopFlag, find_beside};
-use mosix_wire::control::{Stats, Status};
 
 use crate::cluster::moves_between;
 use crate::pvm::{self, Run, VirtualMachine};
@@ -119,14 +119,16 @@ impl Hosts {
         (processes, alternating_s(processes, &computers))
     }
 
-    /// Moves a small process from here to each other host. Returns the longest time.
+    /// Moves a small process from here to each other host, twice. The shorter time counts for a host; returns the longest of these.
     fn longest_move_s(&mut self) -> Result<f64> {
         let (mut here, mut longest_s, names) = (Shell::here()?, 0.0_f64, crate::machines::Machines::names(&self.site));
         here.run(BASELINE).map_err(|why| here.bad(&why))?;
         for name in names.iter().skip(1) {
             let script =
                 format!("cd /; sleep 300 >/dev/null 2>&1 & sleep 1; mosixctl --json migrate $! {name}; moved=$?; kill $!; [ $moved = 0 ]");
-            match here.run(&script).and_then(|text| facts::answer::<mosix_wire::control::Moved>(&text)) {
+            // A login during one move would make every task several times as long.
+            let mut try_once = || here.run(&script).and_then(|text| facts::answer::<mosix_api::control::Moved>(&text));
+            match try_once().and_then(|first| try_once().map(|second| if second.total_ms < first.total_ms { second } else { first })) {
                 Ok(moved) => {
                     eprintln!("a move from {} to {name} takes {:.1} s", names[0], moved.total_ms / 1000.0);
                     longest_s = longest_s.max(moved.total_ms / 1000.0);
