@@ -32,7 +32,7 @@ pub struct AddressSpace {
 /// # Errors
 /// From userfaultfd(2).
 pub fn check_support() -> io::Result<()> {
-    sys::userfaultfd_for_all_faults().map(drop)
+    userfaultfd::create_for_all_faults().map(drop)
 }
 
 impl AddressSpace {
@@ -41,8 +41,8 @@ impl AddressSpace {
     /// # Errors
     /// The process has ended, or the kernel has no userfaultfd.
     pub fn hold(pid: i32, address: u64) -> io::Result<Self> {
-        let (memory, uffd) = (File::open(format!("/proc/{pid}/mem"))?, sys::userfaultfd_for_all_faults()?);
-        let (mut page, file) = (UntouchedPage::trapped_by(&uffd)?, memory.try_clone()?);
+        let (memory, uffd) = (File::open(format!("/proc/{pid}/mem"))?, userfaultfd::create_for_all_faults()?);
+        let (mut page, file) = (UntouchedPage::trapped_by(uffd.as_fd())?, memory.try_clone()?);
         let reader = std::thread::Builder::new().name("address-space".into()).spawn(move || {
             // With a signal pending, the kernel would repeat the fault in a busy loop.
             sys::block_signals();

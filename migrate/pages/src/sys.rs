@@ -1,10 +1,10 @@
-//! The system calls of this crate, each wrapped once: userfaultfd, PAGEMAP_SCAN, foreign memory.
+//! The system calls of this crate, each wrapped once: PAGEMAP_SCAN, foreign memory.
 //!
 //! All `unsafe` of the crate is here. Errors are the kernel's own (`io::Error` with its errno).
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
 use libc::{c_int, c_long, c_ulong, c_void, iovec};
@@ -13,17 +13,6 @@ use crate::range::Range;
 
 /// Most pieces of memory that one call reads or writes (the kernel's `UIO_MAXIOV`).
 pub(crate) const MAX_PIECES: usize = 1024;
-
-/// Flags of `userfaultfd(2)`. `UFFD_USER_MODE_ONLY` needs no privilege; with WP_ASYNC no fault ever waits for us, the kernel's neither.
-pub(crate) const UFFD_FLAGS: c_int = libc::O_CLOEXEC | libc::O_NONBLOCK | 1;
-
-const UFFD_API: u64 = 0xaa;
-const FEATURE_WP: u64 = 1 << 0;
-const FEATURE_WP_SHARED: u64 = 1 << 12;
-const FEATURE_WP_UNPOPULATED: u64 = 1 << 13;
-const FEATURE_WP_ASYNC: u64 = 1 << 15;
-const REGISTER_MODE_MISSING: u64 = 1 << 0;
-const REGISTER_MODE_WP: u64 = 1 << 1;
 
 /// Page categories of PAGEMAP_SCAN (`linux/fs.h`).
 pub(crate) mod category {
@@ -46,23 +35,6 @@ const SCAN_CHECK_ASYNC: u64 = 1 << 1;
 
 const fn iowr(group: u8, number: u8, bytes: usize) -> c_ulong {
     (3 << 30) | ((bytes as c_ulong) << 16) | ((group as c_ulong) << 8) | number as c_ulong
-}
-
-#[repr(C)]
-#[derive(Default)]
-struct UffdApi {
-    api: u64,
-    features: u64,
-    ioctls: u64,
-}
-
-#[repr(C)]
-#[derive(Default)]
-struct UffdRegister {
-    start: u64,
-    len: u64,
-    mode: u64,
-    ioctls: u64,
 }
 
 #[repr(C)]
@@ -146,53 +118,13 @@ fn check(result: c_long) -> io::Result<c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// A userfaultfd of this process: to see what the kernel can do.
-pub(crate) fn own_userfaultfd() -> io::Result<OwnedFd> {
-    userfaultfd(UFFD_FLAGS)
-}
-
-/// A userfaultfd of this process that also gets the faults of system calls. Needs `CAP_SYS_PTRACE`.
-pub(crate) fn userfaultfd_for_all_faults() -> io::Result<OwnedFd> {
-    let uffd = userfaultfd(libc::O_CLOEXEC | libc::O_NONBLOCK)?;
-    enable(&uffd, 0).map(|()| uffd)
-}
-
-fn userfaultfd(flags: c_int) -> io::Result<OwnedFd> {
-    // SAFETY: no memory is involved.
-    let fd = check(unsafe { libc::syscall(libc::SYS_userfaultfd, flags) })? as c_int;
-    // SAFETY: the kernel just made this descriptor for us; nobody else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
-/// Sets a new userfaultfd up for write protection without events. EINVAL: the kernel was built without it.
-pub(crate) fn uffd_set_up(uffd: &OwnedFd) -> io::Result<()> {
-    enable(uffd, FEATURE_WP | FEATURE_WP_SHARED | FEATURE_WP_UNPOPULATED | FEATURE_WP_ASYNC)
-}
-
-fn enable(uffd: &OwnedFd, features: u64) -> io::Result<()> {
-    let mut api = UffdApi { api: UFFD_API, features, ioctls: 0 };
-    // SAFETY: the kernel reads and writes one uffdio_api, which `api` is laid out as.
-    check(unsafe { libc::ioctl(uffd.as_raw_fd(), iowr(0xaa, 0x3f, size_of::<UffdApi>()), &raw mut api) }.into()).map(drop)
-}
-
-/// Registers mappings for write protection. Nothing changes where they are registered already.
-pub(crate) fn uffd_register(uffd: &OwnedFd, range: Range) -> io::Result<()> {
-    register(uffd, range, REGISTER_MODE_WP)
-}
-
-fn register(uffd: &OwnedFd, range: Range, mode: u64) -> io::Result<()> {
-    let mut register = UffdRegister { start: range.start, len: range.bytes(), mode, ioctls: 0 };
-    // SAFETY: the kernel reads and writes one uffdio_register, which `register` is laid out as.
-    check(unsafe { libc::ioctl(uffd.as_raw_fd(), iowr(0xaa, 0x00, size_of::<UffdRegister>()), &raw mut register) }.into()).map(drop)
-}
-
 /// A page of this process, by its address, whose first access waits for a userfaultfd.
 pub(crate) struct UntouchedPage(usize);
 
 impl UntouchedPage {
     const BYTES: usize = 4096;
 
-    pub(crate) fn trapped_by(uffd: &OwnedFd) -> io::Result<Self> {
+    pub(crate) fn trapped_by(uffd: BorrowedFd<'_>) -> io::Result<Self> {
         let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a new mapping at an address the kernel chooses.
         let address = unsafe { libc::mmap(std::ptr::null_mut(), Self::BYTES, access, flags, -1, 0) };
@@ -200,7 +132,7 @@ impl UntouchedPage {
             return Err(io::Error::last_os_error());
         }
         let (page, start) = (Self(address.expose_provenance()), address.addr() as u64);
-        register(uffd, Range::new(start, start + Self::BYTES as u64), REGISTER_MODE_MISSING).map(|()| page)
+        mosix_sys::userfaultfd::trap_missing(uffd, start, Self::BYTES as u64).map(|()| page)
     }
 
     pub(crate) fn first_byte(&mut self) -> &mut [u8] {

@@ -5,11 +5,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Instant;
 
-use mosix_sys::userfaultfd::{self, Event, Placed};
+use mosix_sys::userfaultfd::missing::Piece;
+use mosix_sys::userfaultfd::{self, Account, Event, Placed};
 
 use super::Report;
-use super::changes::{Change, Changes};
-use super::missing::{Missing, Piece};
 use super::remote::Remote;
 use crate::images::PAGE_BYTES;
 
@@ -43,8 +42,7 @@ pub(super) struct Memory {
     uffd: OwnedFd,
     /// The other node knows the process, or the ancestor that was restored, by this pid.
     remote_pid: i32,
-    missing: Missing,
-    changes: Changes,
+    account: Account,
     /// Addresses of pages that threads wait for, and since when.
     faults: BTreeMap<u64, Instant>,
     /// Where the background copy goes on.
@@ -53,8 +51,8 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(uffd: OwnedFd, remote_pid: i32, missing: Missing, changes: Changes) -> Self {
-        Self { uffd, remote_pid, changes, missing, faults: BTreeMap::new(), cursor: 0, ended: false }
+    pub(super) fn new(uffd: OwnedFd, remote_pid: i32, account: Account) -> Self {
+        Self { uffd, remote_pid, account, faults: BTreeMap::new(), cursor: 0, ended: false }
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -67,7 +65,7 @@ impl Memory {
 
     /// Whether nothing is missing and nobody waits.
     pub(super) fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.faults.is_empty()
+        self.account.missing.is_empty() && self.faults.is_empty()
     }
 
     /// Whether the process has ended, or runs another program.
@@ -81,49 +79,40 @@ impl Memory {
 
     /// What the background copy is to do next.
     pub(super) fn next_missing(&self) -> Option<Piece> {
-        self.missing.next(self.cursor)
+        self.account.missing.next(self.cursor)
     }
 
     pub(super) fn continue_at(&mut self, address: u64) {
         self.cursor = address;
     }
 
-    /// Reads all events. Adds children that were forked; they miss what this process missed at that moment.
-    ///
-    /// The kernel hands out faults before changes of the mappings that happened earlier. So faults are only noted here, and as long as changes are unread
-    /// the kernel refuses to place pages.
+    /// Reads all events, and only notes the faults. Adds children that were forked; they miss what this process missed at that moment.
     pub(super) fn read_events(&mut self, work: &mut Work, children: &mut Vec<Self>) -> io::Result<()> {
-        while let Some(event) = userfaultfd::next_event(self.uffd.as_fd())? {
+        while let Some(event) = self.account.next_event(self.uffd.as_fd())? {
             match event {
-                Event::Fault { address, .. } => {
+                Event::Fault { page, .. } => {
                     work.report.faults += 1;
-                    self.faults.entry(address - address % PAGE_BYTES).or_insert_with(Instant::now);
+                    self.faults.entry(page).or_insert_with(Instant::now);
                 }
                 Event::Fork(uffd) => {
                     work.report.forks += 1;
-                    let (changes, missing) = (self.changes.clone(), self.missing.clone());
-                    children.push(Self { cursor: self.cursor, ..Self::new(uffd, self.remote_pid, missing, changes) });
+                    children.push(Self { cursor: self.cursor, ..Self::new(uffd, self.remote_pid, self.account.clone()) });
                 }
-                Event::Moved { from, to, length_bytes } => {
-                    self.changes.note(Change::Moved { from: from..from + length_bytes, to }, &mut self.missing);
-                }
-                Event::Unmapped { start, end } => self.changes.note(Change::Unmapped(start..end), &mut self.missing),
-                // What is read there later is zeros.
-                Event::Dropped { start, end } => self.changes.note(Change::Emptied(start..end), &mut self.missing),
+                Event::Changed(_) => {}
             }
         }
-        self.changes.settle(&mut self.missing, &|bytes| userfaultfd::holds_bytes(self.uffd.as_fd(), bytes));
-        work.must_retry |= !self.changes.are_applied();
+        self.account.settle(self.uffd.as_fd());
+        work.must_retry |= !self.account.is_current();
         Ok(())
     }
 
     /// Supplies the pages that threads wait for, or asks `remote` for them.
     pub(super) fn serve_faults(&mut self, work: &mut Work, remote: &mut Remote) -> io::Result<()> {
-        if !self.changes.are_applied() {
+        if !self.account.is_current() {
             return Ok(());
         }
         for (page, since) in std::mem::take(&mut self.faults) {
-            let step = match self.missing.at(page) {
+            let step = match self.account.missing.at(page) {
                 Some(piece) => {
                     if remote.fault(self.remote_pid, piece) {
                         self.cursor = page;
@@ -144,7 +133,7 @@ impl Memory {
     /// that must be repeated.
     pub(super) fn accept(&mut self, fetched: Piece, bytes: &[u8], work: &mut Work) -> io::Result<bool> {
         let mut next = fetched.start;
-        while let Some(piece) = self.missing.first_within(next, fetched.end()) {
+        while let Some(piece) = self.account.missing.first_within(next, fetched.end()) {
             let offset = piece.start - fetched.start;
             if piece.source != fetched.source + offset {
                 next = piece.end();
@@ -152,7 +141,7 @@ impl Memory {
             }
             let part = bytes.get(offset as usize..(offset + piece.length_bytes) as usize).ok_or(io::ErrorKind::UnexpectedEof)?;
             self.place(piece.start, part, work)?;
-            if self.missing.at(piece.start).is_some() {
+            if self.account.missing.at(piece.start).is_some() {
                 return Ok(false);
             }
         }
@@ -161,22 +150,11 @@ impl Memory {
 
     /// Places as much of the start of `bytes` as can be placed at once.
     fn place(&mut self, start: u64, bytes: &[u8], work: &mut Work) -> io::Result<()> {
-        if !self.changes.are_applied() {
-            return Ok(());
-        }
-        match userfaultfd::copy_into_mapping(self.uffd.as_fd(), start, bytes)? {
-            Placed::Bytes(done) => {
-                work.report.copied_pages += done / PAGE_BYTES;
-                drop(self.missing.take(start, start + done));
-            }
-            Placed::There => self.settle(start)?,
+        match self.account.place(self.uffd.as_fd(), start, bytes, !work.restored)? {
+            Placed::Bytes(done) => work.report.copied_pages += done / PAGE_BYTES,
             Placed::Changing => work.must_retry = true,
-            Placed::Nowhere if work.restored => {
-                work.report.vanished_pages += 1;
-                self.settle(start)?;
-            }
-            // CRIU is still moving things: who waits for it will ask again.
-            Placed::Nowhere => userfaultfd::wake(self.uffd.as_fd(), start, PAGE_BYTES)?,
+            Placed::Nowhere if work.restored => work.report.vanished_pages += 1,
+            Placed::There | Placed::Nowhere => {}
             Placed::Ended => self.end(),
         }
         Ok(())
@@ -197,15 +175,9 @@ impl Memory {
         Ok(Step::Done)
     }
 
-    /// Nothing is to be placed at this page; who waits for it may try again.
-    fn settle(&mut self, page: u64) -> io::Result<()> {
-        drop(self.missing.take(page, page + PAGE_BYTES));
-        userfaultfd::wake(self.uffd.as_fd(), page, PAGE_BYTES)
-    }
-
     fn end(&mut self) {
         self.ended = true;
-        self.missing.clear();
+        self.account.missing.clear();
         self.faults.clear();
     }
 }

@@ -3,7 +3,7 @@
 //! CRIU restores a process without the pages that the page map marks as lazy, and hands its userfaultfd to a server that listens at `lazy-pages.socket`.
 //! This is that server ([`serve_remote`]). It fetches the pages of a post-copy from another node.
 //!
-//! `plan` checks which pages may come later ([`check_deferred`]), `missing` keeps the account of them, `memory` serves one process, `remote` fetches
+//! `plan` checks which pages may come later ([`check_deferred`]), `memory` serves one process by its [`Account`], `remote` fetches
 //! pages, `socket` speaks with CRIU, `server` is the loop.
 //!
 //! While pages are missing the process must not be dumped again.
@@ -16,19 +16,16 @@
 //!
 //! # Events
 //!
-//! The mappings of a process that runs may change at any time. The kernel tells of munmap, mremap, madvise and fork, lets the caller wait until that was read, and
-//! refuses to place pages meanwhile. One thread reads everything before it places anything, so the account is right whenever a page is placed.
-//! The events of different threads can overtake each other, which `changes` corrects as far as they allow. Two more gaps remain, as in CRIU's own server. MADV_GUARD_INSTALL
+//! The mappings of a process that runs may change at any time. One thread reads all events before it places anything, so the [`Account`] is right
+//! whenever a page is placed, as far as the events allow. Two more gaps remain, as in CRIU's own server. MADV_GUARD_INSTALL
 //! has no event: if the guard is removed during the fill, the old contents can come back instead of zeros. And a child can miss the pages that
 //! another thread of its parent unmaps during the fork.
 //!
 //! Pages that processes of a tree shared are not shared afterwards.
 //!
-//! Sources: `criu/uffd.c` of CRIU 4.2.1; Documentation/admin-guide/mm/userfaultfd.rst and fs/userfaultfd.c of Linux.
+//! Source: `criu/uffd.c` of CRIU 4.2.1.
 
-pub mod changes;
 mod memory;
-pub mod missing;
 mod plan;
 mod remote;
 mod server;
@@ -43,15 +40,15 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use changes::Changes;
-use missing::{Missing, Piece};
+use mosix_sys::userfaultfd::Account;
+use mosix_sys::userfaultfd::missing::Piece;
 pub use plan::check_deferred;
 use remote::Remote;
 pub use remote::{MAX_REQUEST_BYTES, PageSource, Request};
 use server::{Expected, Loop};
 
 use crate::images::file::{Image, Kind};
-use crate::images::messages::{Mm, Vma};
+use crate::images::messages::Mm;
 use crate::images::pagemap::Run;
 use crate::images::{PAGE_BYTES, verify};
 
@@ -175,15 +172,20 @@ pub fn serve_remote(
     Ok(Filling { thread: std::thread::Builder::new().name("lazy-pages".into()).spawn(run)?, _caller: ours })
 }
 
-fn initial_state(images_dir: &Path, pid: i32, runs: &[Run]) -> (Missing, Changes) {
-    let (mut missing, mut changes) = (Missing::default(), Changes::default());
-    runs.iter().for_each(|run| missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start }));
+fn initial_state(images_dir: &Path, pid: i32, runs: &[Run]) -> Account {
+    let mut account = Account::default();
+    for run in runs {
+        account.missing.insert(Piece { start: run.start, length_bytes: run.pages * PAGE_BYTES, source: run.start });
+    }
     // A zombie has no such image, and CRIU reports one that is damaged.
     let mm: Mm = Image::open(&images_dir.join(format!("mm-{pid}.img")), Kind::Mm).and_then(|image| image.only()).unwrap_or_default();
-    // CRIU registers only the mappings that miss pages.
-    let is_registered = |vma: &&Vma| missing.first_within(vma.start, vma.end).is_some();
-    verify::mappings(&mm).filter(is_registered).for_each(|vma| changes.add_mapping(vma.start..vma.end));
-    (missing, changes)
+    for vma in verify::mappings(&mm) {
+        // CRIU registers only the mappings that miss pages.
+        if account.missing.first_within(vma.start, vma.end).is_some() {
+            account.add_mapping(vma.start..vma.end);
+        }
+    }
+    account
 }
 
 impl Filling {

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
+use mosix_sys::userfaultfd::missing::Piece;
+
 use super::memory::{Memory, Work};
-use super::missing::Piece;
 
 /// Asked for at a fault. Any more would add to its latency.
 const FAULT_BYTES: u64 = 32 << 10;

@@ -6,18 +6,17 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
+use mosix_sys::userfaultfd::Account;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::changes::Changes;
 use super::memory::{Memory, Work};
-use super::missing::Missing;
 use super::remote::Remote;
 use super::socket::{self, Word};
 use super::{Keep, LazyError, Report};
 
 /// What is known of a process before its task appears.
-pub(super) type Expected = HashMap<i32, (Missing, Changes)>;
+pub(super) type Expected = HashMap<i32, Account>;
 
 /// Pause before pages are placed again that the kernel has refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -132,12 +131,12 @@ impl Loop {
         match socket::read(criu)? {
             Word::Task(pid, uffd) => {
                 (self.keep)(uffd.as_fd())?;
-                let (missing, changes) = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
-                self.memories.push(Memory::new(uffd, pid, missing, changes));
+                let account = self.expected.remove(&pid).ok_or(LazyError::Unexpected(pid))?;
+                self.memories.push(Memory::new(uffd, pid, account));
             }
             Word::Zombie => {}
             Word::Finished => {
-                let missed = self.expected.iter().find(|(_, (missing, _))| !missing.is_empty());
+                let missed = self.expected.iter().find(|(_, account)| !account.missing.is_empty());
                 if let Some((pid, _)) = missed {
                     return Err(LazyError::Absent(*pid));
                 }

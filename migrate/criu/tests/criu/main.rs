@@ -1,9 +1,8 @@
-//! Tests with a real CRIU, and a model of the events of post-copy.
+//! Tests with a real CRIU.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may panic")]
 
 mod bed;
-mod change_order;
 mod dump;
 mod lazy;
 mod premem;

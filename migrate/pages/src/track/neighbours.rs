@@ -10,11 +10,13 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+use mosix_sys::userfaultfd;
 
 use crate::range::Range;
 use crate::sys::{self, Mapping};
@@ -107,7 +109,7 @@ fn with_neighbours(maps: &File, uffd: &OwnedFd, mut range: Range) -> Range {
 
 /// Fails where it has become something else, a file for instance. The next round then names other ranges.
 fn register(uffd: &OwnedFd, range: Range) {
-    if let Err(error) = sys::uffd_register(uffd, range) {
+    if let Err(error) = userfaultfd::trap_writes(uffd.as_fd(), range.start, range.bytes()) {
         tracing::trace!(%range, %error, "cannot be registered again");
     }
 }

@@ -25,11 +25,11 @@
 //! counts as written here (its contents are read, which is right in any case).
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mosix_sys::{Threads, VisitError, visit};
+use mosix_sys::{Threads, VisitError, userfaultfd, visit};
 
 use super::{Area, Backing, Found, Kind, Tracker};
 use crate::pagemap::{Pagemap, populated};
@@ -51,19 +51,20 @@ pub(super) struct WriteProtect {
 
 pub(super) fn is_supported() -> bool {
     static SUPPORTED: OnceLock<bool> = OnceLock::new();
-    *SUPPORTED.get_or_init(|| sys::own_userfaultfd().and_then(|uffd| sys::uffd_set_up(&uffd)).is_ok())
+    *SUPPORTED.get_or_init(|| userfaultfd::create_for_user_faults().and_then(|uffd| userfaultfd::track_writes(uffd.as_fd())).is_ok())
 }
 
 /// Whether a page loses its protection when mremap(2) moves it out of a registered mapping.
 pub(super) fn ends_with_mremap() -> bool {
     static ENDS: OnceLock<bool> = OnceLock::new();
     let probe = || {
-        let (uffd, pagemap) = (sys::own_userfaultfd()?, Pagemap::open(std::process::id().cast_signed())?);
-        sys::uffd_set_up(&uffd)?;
+        let (uffd, pagemap) = (userfaultfd::create_for_user_faults()?, Pagemap::open(std::process::id().cast_signed())?);
+        userfaultfd::track_writes(uffd.as_fd())?;
         let written = Query { mask: category::WRITTEN, wanted: category::WRITTEN, protect: true, check: true, ..Query::default() };
         let mut times_written = 0;
         sys::with_moving_page(|page| {
-            sys::uffd_register(&uffd, page).and_then(|()| pagemap.scan(page, written, &mut |_, _| times_written += 1))
+            userfaultfd::trap_writes(uffd.as_fd(), page.start, page.bytes())?;
+            pagemap.scan(page, written, &mut |_, _| times_written += 1)
         })?;
         io::Result::Ok(times_written == 2)
     };
@@ -76,7 +77,7 @@ impl WriteProtect {
             return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel has no userfaultfd with WP_ASYNC"));
         }
         let uffd = take.unwrap_or(super::take_userfaultfd)(pid)?;
-        sys::uffd_set_up(&uffd)?;
+        userfaultfd::track_writes(uffd.as_fd())?;
         Ok(WriteProtect { pid, uffd: Arc::new(uffd), blind: false })
     }
 
@@ -97,7 +98,8 @@ impl WriteProtect {
         }
         // not registered, at least not all of it: pages may have been protected without being reported
         found.truncate(before);
-        if sys::uffd_register(&self.uffd, area.range).is_ok() && scan_into(pagemap, area, all, found).is_ok() {
+        let is_registered = userfaultfd::trap_writes(self.uffd.as_fd(), area.range.start, area.range.bytes()).is_ok();
+        if is_registered && scan_into(pagemap, area, all, found).is_ok() {
             return Ok(true);
         }
         found.truncate(before);
@@ -200,10 +202,6 @@ fn patched(pagemap: &Pagemap, range: Range, runs: &RangeSet, sent: &RangeSet, fo
 /// Has the process make a userfaultfd, takes it, and has it closed there. All threads stand still, so nobody forks with it or takes its number.
 pub(super) fn take_userfaultfd(pid: i32) -> Result<OwnedFd, VisitError> {
     visit(pid, Threads::All, VISIT_LIMIT, |stopped| {
-        let os = |doing| move |source| VisitError::Os { pid, doing, source };
-        let fd = stopped.call(libc::SYS_userfaultfd, &[sys::UFFD_FLAGS as u64])?.map_err(os("its userfaultfd()"))?;
-        let taken = mosix_sys::sys::fd_of(pid, fd as i32);
-        stopped.call(libc::SYS_close, &[fd])?.map_err(os("its close()"))?;
-        taken.map_err(os("taking its userfaultfd"))
+        userfaultfd::create_in(stopped, pid)?.map_err(|source| VisitError::Os { pid, doing: "creating a userfaultfd", source })
     })
 }

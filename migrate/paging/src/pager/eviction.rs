@@ -85,7 +85,7 @@ impl Space {
         let is_current = self.is_current();
         let Some(evictor) = self.evictor.as_mut().filter(|evictor| is_current && !evictor.is_broken) else { return Vec::new() };
         self.is_registered = true;
-        let new = evictor.mappings.update(&evictor.twin, self.uffd.as_fd(), &mut self.changes);
+        let new = evictor.mappings.update(&evictor.twin, self.uffd.as_fd(), &mut self.account);
         evictor.resident(new.unwrap_or_default())
     }
 

@@ -100,7 +100,7 @@ impl Space {
             }
             let (reach, alone) = (self.faults.read_ahead.reach(page), Range::new(page, page + PAGE_BYTES));
             taken_bytes += reach.bytes();
-            if self.far.at(page).is_some() {
+            if self.far().at(page).is_some() {
                 self.faults.count += 1;
                 self.fetch(store, Lane::Fault, alone);
                 self.fetch_ahead(store, reach, reach.start < page);
@@ -115,7 +115,7 @@ impl Space {
     pub(super) fn refill(&mut self, store: &Rc<Store>) {
         let mut next = 0;
         while self.may_fetch_ahead(store)
-            && let Some(piece) = self.far.first_within(next, ADDRESS_END)
+            && let Some(piece) = self.far().first_within(next, ADDRESS_END)
         {
             next = piece.start + FETCH_BYTES;
             self.fetch(store, Lane::ReadAhead, Range::new(piece.start, next));
@@ -154,7 +154,7 @@ impl Space {
     fn place_zeros(&mut self, page: u64, reach: Range) -> io::Result<bool> {
         thread_local!(static ZEROS: Vec<u8> = vec![0; ZERO_BYTES as usize]);
         let end = reach.end.min(page + ZERO_BYTES).min(ADDRESS_END - PAGE_BYTES);
-        let end = self.far.first_within(page, end).map_or(end, |piece| piece.start);
+        let end = self.far().first_within(page, end).map_or(end, |piece| piece.start);
         let placed = ZEROS.with(|zeros| self.place(page, &zeros[..(end - page) as usize]))?;
         self.faults.placed.extend(placed);
         Ok(placed.is_some())

@@ -13,8 +13,6 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::SigSet;
 
-use crate::twin::is_userfaultfd;
-
 /// Interval at which the guard looks for processes that have ended, in ms.
 const INTERVAL_MS: u16 = 500;
 /// The default of `vm.mmap_min_addr`.
@@ -43,7 +41,7 @@ fn inherit() -> Vec<OwnedFd> {
     let is_open = |fd: &i32| *fd > libc::STDERR_FILENO && std::fs::symlink_metadata(format!("/proc/self/fd/{fd}")).is_ok();
     // SAFETY: the descriptor is open, and its owner was in the pager.
     let all = procfs::fds("self").unwrap_or_default().into_iter().filter(is_open).map(|fd| unsafe { OwnedFd::from_raw_fd(fd) });
-    all.filter(|fd| is_userfaultfd(fd.as_fd())).collect()
+    all.filter(|fd| userfaultfd::is_userfaultfd(fd.as_fd())).collect()
 }
 
 fn fail_faults(mut spaces: Vec<OwnedFd>) {
@@ -52,9 +50,9 @@ fn fail_faults(mut spaces: Vec<OwnedFd>) {
         for uffd in spaces.iter().map(AsFd::as_fd) {
             while let Ok(Some(event)) = userfaultfd::next_event(uffd) {
                 match event {
-                    Event::Fault { address, .. } => drop(userfaultfd::poison(uffd, address - address % PAGE_BYTES)),
+                    Event::Fault { page, .. } => drop(userfaultfd::poison(uffd, page)),
                     Event::Fork(child) => children.push(child),
-                    _ => {}
+                    Event::Changed(_) => {}
                 }
             }
             // Repeats the faults that were read and not answered.

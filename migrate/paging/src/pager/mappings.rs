@@ -5,10 +5,10 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use mosix_criu::lazy::changes::Changes;
 use mosix_pages::range::{PAGE_BYTES, Range, RangeMap, RangeSet};
 use mosix_pages::vma::{self, Vma};
-use mosix_sys::{procfs, sys, userfaultfd};
+use mosix_sys::userfaultfd::{self, Account};
+use mosix_sys::{procfs, sys};
 
 use crate::twin::Twin;
 
@@ -48,7 +48,7 @@ impl Mappings {
     }
 
     /// Registers new mappings. Returns the memory that has become evictable.
-    pub(super) fn update(&mut self, twin: &Twin, uffd: BorrowedFd<'_>, changes: &mut Changes) -> io::Result<Vec<Range>> {
+    pub(super) fn update(&mut self, twin: &Twin, uffd: BorrowedFd<'_>, account: &mut Account) -> io::Result<Vec<Range>> {
         let begun = Instant::now();
         if self.due.is_some_and(|due| begun < due) {
             return Ok(Vec::new());
@@ -74,7 +74,7 @@ impl Mappings {
             if !(is_known || is_data && (is_large || is_registered) && register(uffd, &all, index)) {
                 continue;
             }
-            changes.add_mapping(start..end);
+            account.add_mapping(start..end);
             if is_data && end - start > SPARED_BYTES {
                 let range = Range::new(start, end - SPARED_BYTES);
                 self.evictable.insert(range, start);

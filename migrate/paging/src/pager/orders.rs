@@ -85,7 +85,7 @@ impl Client {
                 }
             }
             Order::List { pid } => {
-                let list = |space: &Space| space.far.iter().map(|it| [it.start, it.end(), it.source.wrapping_sub(it.start)]).collect();
+                let list = |space: &Space| space.far().iter().map(|it| [it.start, it.end(), it.source.wrapping_sub(it.start)]).collect();
                 let far = pager.with_exported(pid, list).await?;
                 // The dump goes on if `mosixd` ends.
                 self.hold(pid);
@@ -129,7 +129,7 @@ impl Pager {
         let mut tree: Vec<&mut Space> = spaces.all.values_mut().filter(|space| descends_from(space.pid, root)).collect();
         let far_bytes = tree.iter().map(|space| space.far_bytes()).sum();
         for space in tree.iter_mut().filter(|space| space.hold != Some(Hold::Export)) {
-            let fits = space.far.is_empty() || far_bytes <= room_bytes && !space.faults.has_failed();
+            let fits = space.far().is_empty() || far_bytes <= room_bytes && !space.faults.has_failed();
             space.hold = Some(if fits { Hold::Return } else { Hold::Export });
         }
         let is_settled = tree.iter().all(|space| space.hold == Some(Hold::Export));

@@ -1,7 +1,4 @@
-//! One address space: which of its pages are far, followed through `fork`, `mremap`, `munmap` and `madvise`.
-//!
-//! The kernel neither places nor moves a page while one of these events is unread. So the account is exact if no event is read between a look
-//! at it and the request that depends on it.
+//! One address space: its far pages are the missing ones of an [`Account`], to which this adds what eviction and a child need.
 
 use std::fs::File;
 use std::io;
@@ -9,11 +6,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
-use mosix_criu::lazy::changes::{Change, Changes};
-use mosix_criu::lazy::missing::{Missing, Piece};
 use mosix_pages::range::{HUGE_BYTES, PAGE_BYTES, Range, RangeSet};
 use mosix_pages::vma;
-use mosix_sys::userfaultfd::{self, Event, Placed};
+use mosix_sys::userfaultfd::changes::Change;
+use mosix_sys::userfaultfd::missing::{Missing, Piece};
+use mosix_sys::userfaultfd::{self, Account, Event, Placed};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -32,10 +29,8 @@ pub(super) struct Space {
     /// Its process; until `is_identified`, the ancestor that has forked it.
     pub(super) pid: i32,
     pub(super) is_identified: bool,
-    /// The `source` of a piece is its first slot times the page size.
-    pub(super) far: Missing,
-    pub(super) changes: Changes,
-    /// `far` is the parent's, and may list mappings that `MADV_DONTFORK` has kept from the child.
+    pub(super) account: Account,
+    /// `account` is the parent's, and may list mappings that `MADV_DONTFORK` has kept from the child.
     is_inherited: bool,
     /// Ranges of a `madvise` that may not have dropped its pages yet. Evicting one of these would revive its contents.
     pub(super) dropping: RangeSet,
@@ -72,8 +67,7 @@ impl Space {
             uffd,
             pid,
             is_identified: false,
-            far: Missing::default(),
-            changes: Changes::default(),
+            account: Account::default(),
             is_inherited: false,
             dropping: RangeSet::default(),
             unfinished_drop: Obstacle::default(),
@@ -96,34 +90,40 @@ impl Space {
         self.uffd.poll_read_ready(context).map_ok(|mut ready| ready.clear_ready()).is_ready()
     }
 
-    /// Whether `far` reflects all events that have been read.
+    /// The far pages. The `source` of a piece is its first slot times the page size.
+    pub(super) fn far(&self) -> &Missing {
+        &self.account.missing
+    }
+
+    /// Whether [`Self::far`] reflects all events that have been read.
     pub(super) fn is_current(&self) -> bool {
-        self.changes.are_applied() && !self.is_inherited
+        self.account.is_current() && !self.is_inherited
     }
 
     pub(super) fn far_bytes(&self) -> u64 {
-        self.far.iter().map(|piece| piece.length_bytes).sum()
+        self.far().iter().map(|piece| piece.length_bytes).sum()
     }
 
     pub(super) fn slot_at(&self, page: u64) -> Option<Slot> {
-        self.far.at(page).map(|piece| piece.source / PAGE_BYTES)
+        self.far().at(page).map(|piece| piece.source / PAGE_BYTES)
     }
 
     /// The slots that must keep their contents.
     pub(super) fn needed_slots(&self) -> impl Iterator<Item = Slot> {
-        self.far.iter().flat_map(slots_of).chain(self.faults.fetched_slots())
+        self.far().iter().flat_map(slots_of).chain(self.faults.fetched_slots())
     }
 
     /// Notes that pages have been evicted to these slots, by address.
     pub(super) fn add_far(&mut self, pages: &[(u64, Slot)]) {
         for run in pages.chunk_by(|one, next| (one.0 + PAGE_BYTES, one.1 + 1) == *next) {
-            self.far.insert(Piece { start: run[0].0, length_bytes: run.len() as u64 * PAGE_BYTES, source: run[0].1 * PAGE_BYTES });
+            let piece = Piece { start: run[0].0, length_bytes: run.len() as u64 * PAGE_BYTES, source: run[0].1 * PAGE_BYTES };
+            self.account.missing.insert(piece);
         }
     }
 
     /// Ends a step. Returns whether the process must pause.
     pub(super) fn needs_pause(&mut self) -> bool {
-        self.refusals.set(std::mem::take(&mut self.is_refused) || !self.changes.are_applied());
+        self.refusals.set(std::mem::take(&mut self.is_refused) || !self.account.is_current());
         self.refusals.needs_pause() || self.unfinished_drop.needs_pause()
     }
 
@@ -131,33 +131,24 @@ impl Space {
     pub(super) fn read_events(&mut self, children: &mut Vec<Self>) -> io::Result<bool> {
         let (mut count, mut has_changed) = (0, false);
         while count < MAX_EVENTS
-            && let Some(event) = userfaultfd::next_event(self.uffd())?
+            && let Some(event) = self.account.next_event(self.uffd.as_fd())?
         {
             count += 1;
             has_changed |= !matches!(event, Event::Fault { .. });
             match event {
-                Event::Fault { address, thread } => self.faults.add(address - address % PAGE_BYTES, thread),
+                Event::Fault { page, thread, .. } => self.faults.add(page, thread),
                 Event::Fork(uffd) => children.push(self.fork(uffd)?),
-                Event::Moved { from, to, length_bytes } => {
-                    self.changes.note(Change::Moved { from: from..from + length_bytes, to }, &mut self.far);
-                    self.forget_mapping(Range::new(to, to + length_bytes));
-                }
-                Event::Unmapped { start, end } => {
-                    self.changes.note(Change::Unmapped(start..end), &mut self.far);
-                    self.forget_mapping(Range::new(start, end));
-                }
-                Event::Dropped { start, end } => {
-                    self.changes.note(Change::Emptied(start..end), &mut self.far);
-                    self.dropping.add(Range::new(start, end));
-                }
+                Event::Changed(Change::Moved { from, to }) => self.forget_mapping(Range::new(to, to + (from.end - from.start))),
+                Event::Changed(Change::Unmapped(range)) => self.forget_mapping(Range::new(range.start, range.end)),
+                Event::Changed(Change::Emptied(range)) => self.dropping.add(Range::new(range.start, range.end)),
             }
         }
         let (read, has_work) = (Instant::now(), self.faults.must_retry() || !self.is_current());
         while has_changed && has_work && read.elapsed() < SETTLE_TIME && userfaultfd::is_registered(self.uffd(), HUGE_BYTES).is_none() {
             std::thread::yield_now();
         }
-        self.changes.settle(&mut self.far, &|bytes| userfaultfd::holds_bytes(self.uffd.as_fd(), bytes));
-        if self.is_inherited && self.changes.are_applied() {
+        self.account.settle(self.uffd.as_fd());
+        if self.is_inherited && self.account.is_current() {
             self.is_inherited = self.forget_unmapped().is_none();
         }
         Ok(count == MAX_EVENTS)
@@ -171,20 +162,20 @@ impl Space {
     }
 
     fn fork(&self, uffd: OwnedFd) -> io::Result<Self> {
-        let (mut changes, mut far) = (self.changes.clone(), self.far.clone());
-        if self.is_identified && !far.is_empty() {
+        let mut account = self.account.clone();
+        if self.is_identified && !account.missing.is_empty() {
             // The twin keeps the address space even if the parent exits at once.
             let mappings = vma::read_smaps(self.evictor.as_ref().map_or(self.pid, |evictor| evictor.twin.pid)).unwrap_or_default();
             for wiped in mappings.iter().filter(|vma| vma.flags.is_some_and(|flags| flags.wipe_on_fork)) {
-                changes.note(Change::Emptied(wiped.range.start..wiped.range.end), &mut far);
+                account.note(Change::Emptied(wiped.range.start..wiped.range.end));
             }
         }
-        Ok(Self { far, changes, is_inherited: true, is_registered: true, hold: self.hold, ..Self::new(uffd, self.pid)? })
+        Ok(Self { account, is_inherited: true, is_registered: true, hold: self.hold, ..Self::new(uffd, self.pid)? })
     }
 
     /// Forgets the far pages that lie in no mapping. `None`: an event must be read first.
     fn forget_unmapped(&mut self) -> Option<()> {
-        let mut ranges: Vec<Range> = self.far.iter().map(range_of).collect::<RangeSet>().iter().map(|(range, ())| range).collect();
+        let mut ranges: Vec<Range> = self.far().iter().map(range_of).collect::<RangeSet>().iter().map(|(range, ())| range).collect();
         while let Some(range) = ranges.pop() {
             // An mremap(2) that begins during a probe shows only in the next one.
             let is_mapped = || userfaultfd::is_one_mapping(self.uffd(), range.start, range.bytes());
@@ -193,7 +184,7 @@ impl Space {
             }
             let middle = range.start + range.pages() / 2 * PAGE_BYTES;
             if middle == range.start || userfaultfd::has_ended(self.uffd()) {
-                self.far.take(range.start, range.end);
+                self.account.missing.take(range.start, range.end);
             } else {
                 ranges.extend([Range::new(range.start, middle), Range::new(middle, range.end)]);
             }
@@ -203,12 +194,12 @@ impl Space {
 
     /// Places the beginning of `contents`, which belong at `start`. Returns the range that needs no page any more; `None`: try again later.
     pub(super) fn place(&mut self, start: u64, contents: &[u8]) -> io::Result<Option<Range>> {
-        let done = match userfaultfd::copy_into_mapping(self.uffd(), start, contents) {
+        let done = match self.account.place(self.uffd.as_fd(), start, contents, false) {
             Ok(Placed::Bytes(bytes)) => {
                 self.dropping.remove(Range::new(start, start + bytes));
                 bytes
             }
-            Ok(Placed::There | Placed::Nowhere) => userfaultfd::wake(self.uffd(), start, PAGE_BYTES).map(|()| PAGE_BYTES)?,
+            Ok(Placed::There | Placed::Nowhere) => PAGE_BYTES,
             Ok(Placed::Ended) => contents.len() as u64,
             Ok(Placed::Changing) => {
                 self.is_refused = true;
@@ -217,7 +208,6 @@ impl Space {
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => return Ok(None),
             Err(error) => return Err(error),
         };
-        self.far.take(start, start + done);
         Ok(Some(Range::new(start, start + done)))
     }
 }

@@ -200,7 +200,7 @@ impl Spaces {
             if space.evictor.is_some() || space.hold.is_some() {
                 space.orphaned = Instant::now();
             }
-            let has_returned = space.far.is_empty() && space.hold.map_or(is_calm && space.is_registered, |hold| hold == Hold::Return);
+            let has_returned = space.far().is_empty() && space.hold.map_or(is_calm && space.is_registered, |hold| hold == Hold::Return);
             let must_end = |evictor: &mut Evictor| has_returned || space.hold.is_some() || evictor.is_broken || !evictor.twin.is_attached();
             if let Some(evictor) = space.evictor.take_if(must_end) {
                 let _ = self.retired.send(evictor.twin);

@@ -132,7 +132,7 @@ impl Twin {
         self.keep_as(self.call(libc::SYS_ioctl, &[device, userfaultfd::NEW, libc::O_NONBLOCK as u64])??, UFFD)?;
         self.call(libc::SYS_close, &[device])??;
         let uffd = pidfd_getfd(&self.pidfd, UFFD as i32, PidfdGetfdFlags::empty())?;
-        ensure!(is_userfaultfd(uffd.as_fd()), "its twin has no userfaultfd");
+        ensure!(userfaultfd::is_userfaultfd(uffd.as_fd()), "its twin has no userfaultfd");
         userfaultfd::follow_all(uffd.as_fd())?;
         Ok(uffd)
     }
@@ -216,8 +216,4 @@ impl Drop for Twin {
         // Before its socket is closed, which would make it kill the process.
         self.kill();
     }
-}
-
-pub(crate) fn is_userfaultfd(fd: impl std::os::fd::AsRawFd) -> bool {
-    std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).is_ok_and(|target| target.as_os_str() == "anon_inode:[userfaultfd]")
 }

@@ -104,16 +104,16 @@ impl Faults {
         for (space, _) in self.spaces.iter_mut().zip(is_ready).filter(|(_, is_ready)| **is_ready) {
             // Before the read: a fault that was read before a dump may belong to a thread that has been copied since.
             let no_dump = Pause::exclude();
-            match userfaultfd::next_access(space.uffd.as_fd())? {
-                Some((Event::Fault { address, thread }, is_write)) => {
-                    let (page, mut access) = (address - address % PAGE_BYTES, Accessor { cells: &mut self.cells, link, surroundings });
+            match userfaultfd::next_event(space.uffd.as_fd())? {
+                Some(Event::Fault { page, thread, is_write }) => {
+                    let mut access = Accessor { cells: &mut self.cells, link, surroundings };
                     if no_dump.is_none() || !space.serve(thread, page, is_write, &mut access)? {
                         space.deferred.push(page);
                         self.due.get_or_insert(Instant::now() + RETRY_DELAY);
                     }
                 }
-                Some((Event::Fork(uffd), _)) => children.push(uffd),
-                Some((Event::Moved { .. } | Event::Dropped { .. } | Event::Unmapped { .. }, _)) => space.pages.clear(),
+                Some(Event::Fork(uffd)) => children.push(uffd),
+                Some(Event::Changed(_)) => space.pages.clear(),
                 None => {}
             }
         }

@@ -12,7 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 
-use mosix_sys::{Stopped, VisitError, sys, userfaultfd};
+use mosix_sys::{Stopped, VisitError, userfaultfd};
 
 pub use arrays::trap as trap_array;
 pub use faults::{Faults, Surroundings};
@@ -28,12 +28,7 @@ pub use thread::restart_call;
 /// # Errors
 /// As [`Stopped::call`]. The inner error is the kernel's.
 pub fn arm(stopped: &mut Stopped, pid: i32, mappings: &[Range<u64>]) -> Result<io::Result<OwnedFd>, VisitError> {
-    let number = match stopped.call(libc::SYS_userfaultfd, &[userfaultfd::FOR_USER_FAULTS])? {
-        Ok(number) => number,
-        Err(error) => return Ok(Err(error)),
-    };
-    let taken = sys::fd_of(pid, number as i32);
-    Ok(stopped.call(libc::SYS_close, &[number])?.and(taken).and_then(|uffd| {
+    Ok(userfaultfd::create_in(stopped, pid)?.and_then(|uffd| {
         userfaultfd::follow_threads(uffd.as_fd())?;
         mappings.iter().try_for_each(|mapping| userfaultfd::trap_shared(uffd.as_fd(), mapping.start, mapping.end - mapping.start))?;
         Ok(uffd)

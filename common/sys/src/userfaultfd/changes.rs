@@ -6,7 +6,7 @@
 //! Events name no thread, and growth has no event, so the order is inferred. A *block* is what the program has mapped in one call. It is
 //! taken to keep its start until it is moved or unmapped whole, and no other call concerns it before its move has returned. A thread that
 //! touches grown memory waits until all events are applied. If it makes further calls instead, while another thread has not queued its
-//! event, two histories can have the same events. `tests/criu/change_order.rs` has the model.
+//! event, two histories can have the same events. `tests/sys/change_order.rs` has the model.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -43,7 +43,8 @@ impl Missing {
         self.0.values().copied()
     }
 
-    pub(super) fn clear(&mut self) {
+    /// Forgets all pages.
+    pub fn clear(&mut self) {
         self.0.clear();
     }
 

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use mosix_criu::lazy::changes::{Change, Changes};
-use mosix_criu::lazy::missing::{Missing, Piece};
+use mosix_sys::userfaultfd::changes::{Change, Changes};
+use mosix_sys::userfaultfd::missing::{Missing, Piece};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
