@@ -1,6 +1,6 @@
 //! Makes the images of a checkpoint fit this machine as it is now. The checkpoint itself is not changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use mosix_api::checkpoint::{Content, MAPPED_PREFIX, Manifest};
 use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::{Timens, Timespec};
+use mosix_criu::images::messages::{self, Timens, Timespec};
 use mosix_criu::images::{fpu, mapped, unnamed, written};
 use nix::libc;
 use nix::time::ClockId;
@@ -32,12 +32,12 @@ pub(crate) fn is_copy(path: &Path) -> bool {
 /// The folders are removed when this is dropped.
 pub struct Images {
     /// The images for CRIU.
-    pub dir: TempDir,
+    pub(crate) dir: TempDir,
     /// The programs and libraries that have changed on this machine. The process gets copies of its own ones.
     pub replaced: Vec<PathBuf>,
     copies: Option<TempDir>,
     /// The deleted files of the process, until it has opened them.
-    pub unnamed: Vec<File>,
+    pub(crate) unnamed: Vec<File>,
 }
 
 impl Images {
@@ -59,6 +59,12 @@ impl Images {
         written::accept_growth(images.dir.path())?;
         images.unnamed = unnamed::make_all(images.dir.path(), std::process::id())?;
         Ok(images)
+    }
+
+    /// The paths by which CRIU opens files and directories.
+    pub(crate) fn paths(&self) -> Result<BTreeSet<PathBuf>> {
+        let files: Vec<messages::File> = Image::open(&self.dir.path().join("files.img"), Kind::Files)?.all()?;
+        Ok(files.iter().filter_map(|file| file.reg.as_ref()).map(written::path_of).collect())
     }
 
     fn replace_programs(&mut self, dir: &Path, manifest: &Manifest) -> Result<()> {

@@ -11,7 +11,7 @@
 //! | [`launch`] | a job that begins under one |
 //! | [`store`] | its directory: the record that decides where it runs, and its output |
 //! | [`archive`], [`results`], [`taken`] | directories that travel with it |
-//! | [`images`], [`rights`] | make a checkpoint fit this machine |
+//! | [`restorer`], [`images`], [`rights`] | restore a checkpoint on this machine, also for `mosixctl restore` |
 //!
 //! `mosixd` coordinates. Each [`Task`] runs in a process of its own, which may be in the job's PID namespace, and outlives the daemon.
 
@@ -25,6 +25,7 @@ pub mod layout;
 pub mod links;
 mod place;
 pub mod queries;
+pub mod restorer;
 pub mod results;
 pub mod rights;
 pub mod save;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use mosix_api::checkpoint::{Checkpoint, CheckpointError, Manifest, SavedFile, written_by_others};
 use mosix_api::words::files;
-use mosix_criu::CriuError;
 use mosix_criu::images::written;
 use mosix_criu::log::{misses_file, names_file};
 use nix::unistd::{Uid, setfsuid};
@@ -17,11 +16,11 @@ use nix::unistd::{Uid, setfsuid};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names the output files that do not exist here, if CRIU has failed for want of a file.
-pub(super) fn explain(saved: &Checkpoint, error: CriuError) -> anyhow::Error {
+pub(super) fn explain(saved: &Checkpoint, error: anyhow::Error) -> anyhow::Error {
     let text = error.to_string();
     let missing: Vec<&SavedFile> = saved.files.iter().filter(|file| !file.path.exists()).collect();
     if !misses_file(&text) || !missing.iter().any(|file| names_file(&text, &file.path)) {
-        return error.into();
+        return error;
     }
     anyhow!(
         "its output is missing on this node: {}. A checkpoint does not contain these files: copy them here",

@@ -11,21 +11,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode};
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueHint};
 use files::Changed;
 use mosix_api::checkpoint::{CRIU_LINK, Checkpoint, Intact, Manifest};
-use mosix_attributes::carried::{Group, Restored};
-use mosix_attributes::{Cpus, oom};
-use mosix_criu::images::descriptors_of;
-use mosix_criu::{Criu, Reply as Answer, RestoreOptions, RestoreRequest, Stage};
+use mosix_attributes::oom;
+use mosix_criu::images::numbers_in;
+use mosix_criu::{Criu, RestoreOptions};
 use mosix_keeper::images::Images;
-use mosix_keeper::rights::Rights;
+use mosix_keeper::restorer::{Restorer, Resumed, prepare_namespaces};
 use mosix_sys::job_namespace::CHECKPOINT_MARK;
 use nix::errno::Errno;
-use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
@@ -36,8 +33,6 @@ use crate::format::clean;
 use crate::output::Output;
 use crate::run;
 
-/// For CRIU to read the images. Many gigabytes take minutes.
-const PATIENCE: Duration = Duration::from_secs(1800);
 /// Tells this program that it is the first process of a namespace, and which checkpoint has been verified.
 const INIT: &str = "MOSIXCTL_RESTORE_INIT";
 
@@ -90,9 +85,7 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     expect_own(dir)?;
     let (saved, changed) = (&manifest.checkpoint, Changed::find(manifest, options.cut_files));
     if is_init {
-        // Home's mounts stay visible; only this one is the namespace's own.
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
-        mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
+        prepare_namespaces(numbers_in(dir)?.pop_last().unwrap_or(1))?;
     }
     if !options.force {
         changed.expect_nothing_overwritten(dir)?;
@@ -101,26 +94,14 @@ fn restore(options: &Options, (dir, manifest): (&Path, &Manifest), is_init: bool
     criu.check_floor().map_err(anyhow::Error::msg)?;
     oom::unprotect_self().context("cannot reset oom_score_adj")?;
     let mut images = Images::prepare(dir, manifest)?;
-    let request = RestoreRequest { images_dir: images.dir.path(), inherit: &[], terminal: None, shell_job: saved.shell_job };
     let signals = Signals::new(run::watched(&run::own_status())).context("cannot watch signals")?;
-    let rights = Rights::of(saved.uid);
-    let look = || saved.processes.iter().try_for_each(|pid| rights.of_saved(dir, *pid)?.expect(*pid, &descriptors_of(dir, *pid)?));
-    let mut restored = Restored::default();
-    let mut prepare = || {
-        (!options.force).then(look).transpose()?;
-        restored = Group::at_home(Cpus::of(0)?).restore(&saved.processes, dir).context("cannot read the saved attributes")?;
-        changed.cut()
-    };
-    let mut judge = |stage| match (stage == Stage::PostRestore).then(&mut prepare) {
-        Some(Err(error)) => Answer::Veto(format!("{error:#}")),
-        _ => Answer::Continue,
-    };
-    let pid = criu
-        .restore(&request, &RestoreOptions::default(), PATIENCE, &mut judge)
+    let user = (!options.force).then_some(saved.uid);
+    let restorer = Restorer { criu: &criu, dir, saved, user, inherit: &[], terminal: None, options: RestoreOptions::default() };
+    let Resumed { pid, refused } = restorer
+        .run(&mut images, || Ok(()), || changed.cut())
         .map_err(|error| files::explain(saved, error))
         .with_context(|| format!("process {} could not be restored", saved.pid))?;
-    restored.finish().iter().for_each(|why| eprintln!("mosixctl: {why}"));
-    images.unnamed.clear();
+    refused.iter().for_each(|why| eprintln!("mosixctl: {why}"));
     let replaced =
         images.replaced.iter().map(|path| format!("{} has changed: the process uses the saved version", clean(&path.to_string_lossy())));
     let notes: Vec<String> = changed.notes().chain(replaced).collect();

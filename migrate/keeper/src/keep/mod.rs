@@ -13,7 +13,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use mosix_api::jobs::{Input, Stream};
 use mosix_criu::freezer::{Freezer, enter_cgroup};
-use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};
 
@@ -162,10 +161,7 @@ pub(crate) fn hold_namespace(site: &Site, highest_pid: i32) -> Result<()> {
 /// Leaves the daemon's session and cgroup. Signals are blocked: those of the terminal and of a shutdown are for the job.
 fn detach(site: &Site, highest: i32) -> Result<()> {
     if std::process::id() == 1 {
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
-        mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
-        std::fs::write("/proc/sys/kernel/ns_last_pid", highest.to_string())
-            .with_context(|| format!("PID {highest} exceeds kernel.pid_max"))?;
+        crate::restorer::prepare_namespaces(highest)?;
     }
     nix::sys::prctl::set_name(&std::ffi::CString::new(crate::NAME)?)?;
     nix::sys::prctl::set_child_subreaper(true)?;

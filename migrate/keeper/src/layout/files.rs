@@ -173,11 +173,6 @@ impl Layout {
         self.files.iter().any(|file| file.path.starts_with(dir))
     }
 
-    /// Whether the job had a file or directory at this path.
-    pub(crate) fn uses(&self, path: &Path) -> bool {
-        is_copy(path) || self.files.iter().any(|file| file.path == path && file.how != Use::Argument)
-    }
-
     /// What a reboot would delete: the user's directories in `/tmp` or on a tmpfs that the job uses, and its other files there.
     pub(crate) fn volatile(&self) -> Vec<PathBuf> {
         let is_users = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == self.uid);
