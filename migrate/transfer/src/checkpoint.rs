@@ -11,7 +11,7 @@ use mosix_attributes::carried::Group;
 use mosix_criu::images::file::{Image, Kind};
 use mosix_criu::images::messages::PstreeItem;
 use mosix_criu::images::written::{self, path_of};
-use mosix_criu::images::{mapped, processes_in, unnamed};
+use mosix_criu::images::{calls, mapped, processes_in, unnamed};
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
@@ -44,6 +44,7 @@ pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dump
 pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
     // Written last before the process resumed.
     let frozen = fs::metadata(staged.join("files.img"))?;
+    calls::repeat_waits(staged)?;
     // Deleted files are in the images. Their names may belong to other files.
     let deleted = unnamed::ids(staged)?;
     let files = written::written(staged)?.into_iter().filter(|file| !deleted.contains(&file.id));
@@ -72,9 +73,15 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
     let outputs = checkpoint.files.iter().filter_map(|file| open_as(checkpoint.uid, &file.path));
     local_flush::flush(outputs).context("cannot write the files of the process to disk")?;
     let manifest = Manifest::write(staged, checkpoint, shared_files)?;
-    fs::rename(staged, dir)?;
-    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    publish(staged, dir)?;
     Ok(manifest.checkpoint)
+}
+
+/// Renames a checkpoint whose files are on disk, and returns when all names are, too.
+pub fn publish(staged: &Path, dir: &Path) -> io::Result<()> {
+    File::open(staged)?.sync_all()?;
+    fs::rename(staged, dir)?;
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 /// The indexes of those `files` that a process outside the job's PID namespace has open for writing.

@@ -67,7 +67,7 @@ fn corrupt(dir: &Path, name: &str, what: impl ToString) -> CheckpointError {
 }
 
 impl Manifest {
-    /// Completes a checkpoint: lists the files in `dir`, and writes all to the disk.
+    /// Completes a checkpoint: lists the files in `dir`, and writes their contents to the disk.
     ///
     /// # Errors
     /// A file cannot be read or written.
@@ -86,7 +86,6 @@ impl Manifest {
             let mut file = File::create_new(dir.join(name))?;
             file.write_all(bytes).and_then(|()| file.sync_all())?;
         }
-        File::open(dir)?.sync_all()?;
         Ok(manifest)
     }
 

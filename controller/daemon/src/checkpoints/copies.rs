@@ -15,15 +15,16 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_api::checkpoint::{Checkpoint, Manifest, Plan, numbers};
 use mosix_protocol::unnumbered::{self, Purpose};
 use mosix_scheduler::Node;
+use mosix_transfer::checkpoint::publish;
 use mosix_wire::tls::{PeerName, Stream};
 use serde::{Deserialize, Serialize};
-use tokio::fs::{self, File};
+use tokio::fs;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::folder::{self, Bounds};
-use crate::peer_stream::{STALL, hear, is_name, pass, say};
+use crate::peer_stream::{ListedFile, STALL, Syncing, hear, is_name, list_files, receive_files, say, send_files, total_bytes};
 
 /// What is to come.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,8 +38,7 @@ struct Header {
     /// Of the process.
     pid: i32,
     time_ms: u64,
-    /// Names and sizes.
-    files: Vec<(String, u64)>,
+    files: Vec<ListedFile>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,18 +76,13 @@ pub(super) async fn send(node: &Node, to: &str, plan: &Plan, number: u32, Bounds
     let from = plan.dir.join(number.to_string());
     let (own, dir) = (from.clone(), plan.dir.clone());
     let header = spawn_blocking(move || {
-        let name = |entry: std::fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?.len()));
-        let files = std::fs::read_dir(&own)?.map(|entry| name(entry?)).collect::<std::io::Result<_>>()?;
+        let files = list_files(&own)?;
         let Checkpoint { pid, time_ms, .. } = Checkpoint::read(&own)?;
         anyhow::Ok(Header { dir, number, keep, max_bytes, pid, time_ms, files })
     });
     let header = header.await??;
     let Some(mut stream) = offer(node, to, &header).await? else { return Ok(()) };
-    for (name, size) in &header.files {
-        let mut file = File::open(from.join(name)).await?;
-        pass(&mut file, &mut stream, *size).await.with_context(|| format!("{name} was not sent"))?;
-    }
-    stream.flush().await?;
+    send_files(&mut stream, &from, &header.files).await?;
     timeout(STALL, hear::<Result<(), String>>(&mut stream)).await.context("the node did not confirm the copy")??.map_err(|why| anyhow!(why))
 }
 
@@ -139,7 +134,7 @@ fn prepare(header: Header, home: &str) -> (Header, Answer) {
             }
             return Ok(Answer::Done);
         }
-        let needed = header.files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
+        let needed = total_bytes(&header.files);
         folder::make_room(&header.dir, Bounds { keep: header.keep, max_bytes: header.max_bytes }, needed)?;
         // Of an earlier series with the same numbers.
         if place.exists() {
@@ -154,17 +149,11 @@ fn prepare(header: Header, home: &str) -> (Header, Answer) {
 
 async fn receive(header: &Header, stream: &mut (impl AsyncRead + Unpin)) -> Result<()> {
     let new = partial(header);
-    for (name, size) in &header.files {
-        let mut file = File::create(new.join(name)).await?;
-        pass(stream, &mut file, *size).await.with_context(|| format!("{name} was not received"))?;
-        file.flush().await?;
-        file.sync_all().await?;
-    }
+    receive_files(stream, &new, &header.files, Syncing::EachFile).await?;
     let (dir, number, bounds) = (header.dir.clone(), header.number, Bounds { keep: header.keep, max_bytes: header.max_bytes });
     let finishing = spawn_blocking(move || {
         Manifest::verify(&new)?;
-        std::fs::rename(&new, dir.join(number.to_string()))?;
-        std::fs::File::open(&dir)?.sync_all()?;
+        publish(&new, &dir.join(number.to_string()))?;
         folder::remove_old(&dir, bounds, 0)
     });
     finishing.await?

@@ -10,7 +10,6 @@ use mosix_keeper::layout::Layout;
 use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::admitted::Admitted;
-use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedMutexGuard;
 
@@ -18,7 +17,7 @@ use super::disk::Job;
 use super::peers::{self, Offer};
 use super::resumption::{self, Saved};
 use super::{Jobs, blocking, directories};
-use crate::peer_stream::{hear, is_name, pass};
+use crate::peer_stream::{ListedFile, Syncing, hear, is_name, receive_files, total_bytes};
 
 /// For the old home to end the original.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,7 +66,7 @@ pub(crate) async fn receive(jobs: &Jobs, peer: &str, Offer { record, files }: Of
     peers::reply(stream, async { result }).await
 }
 
-async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<Job> {
+async fn admit(jobs: &Jobs, record: Record, files: &[ListedFile]) -> Result<Job> {
     expect_open(jobs)?;
     let is_valid = |name: &str| HISTORY.contains(&name) || name.strip_prefix("images/").is_some_and(is_name);
     ensure!(
@@ -77,7 +76,7 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
     let known = jobs.disk.find(&record.name).await?.map(|job| job.record);
     ensure!(known.as_ref().is_none_or(|known| known.created_ms == record.created_ms), "it has another job named {}", record.name);
     let ledger = Ledger::offered(known.as_ref().map(|known| &known.ledger), record.ledger.epoch).context("it still has this job")?;
-    let size = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
+    let size = total_bytes(files);
     blocking(&jobs.disk, move |disk| {
         ensure!(size <= disk.room(0)?, "the disk of its `jobs.dir` has no room for {}", bytes(size));
         let job = disk.create(Record { ledger, ..record })?;
@@ -92,16 +91,13 @@ async fn admit(jobs: &Jobs, record: Record, files: &[(String, u64)]) -> Result<J
 async fn take(
     jobs: &Jobs,
     (peer, job): (&str, &mut Job),
-    files: &[(String, u64)],
+    files: &[ListedFile],
     stream: &mut UnixStream,
     turn: &mut Option<OwnedMutexGuard<()>>,
 ) -> Result<()> {
     peers::reply(stream, async { Ok(()) }).await?;
-    for (name, size) in files {
-        let mut file = tokio::fs::File::create(job.folder.0.join(name)).await?;
-        pass(stream, &mut file, *size).await?;
-        file.flush().await?;
-    }
+    // A slow disk may take longer than the old home waits without a heartbeat.
+    receive_files(stream, &job.folder.0, files, Syncing::ByCaller).await?;
     FailPoint::Received.reach();
     let preparing = async {
         let layout = blocking(&job.folder, |folder| {

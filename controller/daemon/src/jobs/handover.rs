@@ -8,12 +8,11 @@ use mosix_api::control::NodeRow;
 use mosix_keeper::layout::Layout;
 use mosix_keeper::store::{Folder, HISTORY, State, Verdict};
 use mosix_wire::tls::Stream;
-use tokio::io::AsyncWriteExt;
 
 use super::disk::Job;
 use super::peers::{self, Message, Offer};
 use super::{Jobs, blocking, directories, resumption, upkeep};
-use crate::peer_stream::{pass, say};
+use crate::peer_stream::{ListedFile, list_files, say, send_files};
 
 /// Nodes that are asked.
 const MAX_CANDIDATES: usize = 16;
@@ -49,10 +48,13 @@ pub(super) async fn choose(jobs: &Jobs, wanted: Option<&str>, layout: &Layout, t
     second_best.with_context(|| reasons.join("; "))
 }
 
-fn files_of(folder: Folder) -> Result<Vec<(String, u64)>> {
-    let images = std::fs::read_dir(folder.images())?.map(|entry| Ok(format!("images/{}", entry?.file_name().display())));
-    let history = HISTORY.iter().filter(|name| folder.0.join(name).exists()).map(|name| anyhow::Ok((*name).to_owned()));
-    images.chain(history).map(|name| name.and_then(|name| Ok((name.clone(), folder.0.join(name).metadata()?.len())))).collect()
+fn files_of(folder: Folder) -> Result<Vec<ListedFile>> {
+    let images = list_files(&folder.images())?.into_iter().map(|(name, size)| (format!("images/{name}"), size));
+    let mut files: Vec<ListedFile> = images.collect();
+    for name in HISTORY.into_iter().filter(|name| folder.0.join(name).exists()) {
+        files.push((name.to_owned(), folder.0.join(name).metadata()?.len()));
+    }
+    Ok(files)
 }
 
 /// Returns when the target has restored the job, and holds it.
@@ -64,10 +66,7 @@ pub(super) async fn offer(jobs: &Jobs, job: &Job, target: &str) -> Result<Stream
         let offer = Offer { record: job.record.clone(), files: files.clone() };
         let mut stream = peers::open(&jobs.node, target, &Message::Offer(offer.into())).await?;
         peers::answer::<()>(&mut stream, target).await?;
-        for (name, size) in files {
-            pass(&mut tokio::fs::File::open(job.folder.0.join(name)).await?, &mut stream, size).await?;
-        }
-        stream.flush().await?;
+        send_files(&mut stream, &job.folder.0, &files).await?;
         peers::answer::<()>(&mut stream, target).await.map(|()| stream)
     };
     offering.await.with_context(|| format!("{target} has not taken the job, which stays here"))

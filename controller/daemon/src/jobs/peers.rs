@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::peer_stream::{hear, say};
+use crate::peer_stream::{ListedFile, hear, say};
 
 const HEARTBEAT: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(20);
@@ -59,8 +59,8 @@ pub(crate) enum Message {
 pub(crate) struct Offer {
     /// As it will be after the commit.
     pub(super) record: Record,
-    /// Sizes, by paths relative to its directory.
-    pub(super) files: Vec<(String, u64)>,
+    /// Relative to its directory.
+    pub(super) files: Vec<ListedFile>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use mosix_api::jobs::Stream;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, JOB_PREFIX, enter_or_gone};
-use mosix_criu::images::{calls, external, terminals};
+use mosix_criu::images::{external, terminals};
 use mosix_eligibility::facts::descendants;
 use mosix_protocol::local::MoveError;
 use mosix_sys::cgroup::Cgroup;
@@ -87,7 +87,6 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
     links.batch = batch;
     links.capture_sockets(&dir)?;
     store(&dir.join(links::FILE), &links)?;
-    calls::repeat_waits(&dir)?;
     if layout.ends.iter().any(|end| end.stream == Stream::Terminal) {
         terminals::dissolve_session(&dir, root)?;
     }
