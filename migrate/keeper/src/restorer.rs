@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use mosix_api::checkpoint::Checkpoint;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::{Group, Restored};
-use mosix_criu::images::descriptors_of;
+use mosix_criu::images::{descriptors_of, processes_in};
 use mosix_criu::{Criu, Reply, RestoreOptions, RestoreRequest, Stage};
 use nix::mount::{MsFlags, mount};
 
@@ -81,7 +81,7 @@ impl Restorer<'_> {
     /// `paths` are those by which CRIU has opened the files.
     fn expect_access(&self, uid: u32, paths: &BTreeSet<PathBuf>) -> Result<()> {
         let rights = Rights::of(uid);
-        for pid in &self.saved.processes {
+        for pid in &processes_in(self.dir)? {
             let (descriptors, rights) = (descriptors_of(self.dir, *pid)?, rights.of_saved(self.dir, *pid)?);
             rights.expect(*pid, &descriptors)?;
             rights.expect_reachable(*pid, &descriptors, |path| paths.contains(path))?;
