@@ -47,9 +47,12 @@ fuzz_target!(|bytes: &[u8]| {
     let dir = temporary.path();
     write(dir, bytes);
     let _ = (numbers_in(dir), descriptors_of(dir, 1), signals::signals(dir), positions::read(dir), groups::of_process(dir, 1));
-    let _ = (unnamed::find(dir), mapped::programs(dir), written::written(dir), seccomp::asks_others(dir), thread_words::of_process(dir, 1));
-    let _ = (fpu::check_signal_stacks(dir, 2696), fpu::fit(dir, fpu::Cpu::own()), calls::repeat_waits(dir), stubs::prepare(dir, &[1]));
-    let _ = (external::prepare(dir, &[]), sockets::replace(dir, &[(1, 1)]), terminals::prepare(dir, true));
+    let _ = (unnamed::ids(dir), mapped::programs(dir), written::written(dir), seccomp::asks_others(dir), thread_words::of_process(dir, 1));
+    if let Ok(mut cores) = cores::Cores::read(dir) {
+        calls::repeat_waits(&mut cores);
+        let _ = (fpu::check_signal_stacks(&cores, 2696), fpu::fit(&mut cores, fpu::Cpu::own()), cores.save());
+    }
+    let _ = (stubs::prepare(dir, &[1]), external::prepare(dir, &[]), sockets::replace(dir, &[(1, 1)]), terminals::prepare(dir, true));
     if let Ok(mut map) = PageMap::read(&dir.join("pagemap-1.img")) {
         let _ = (map.merge(&[Run::placed(1 << 16, 4, Place::Store)], &[(1 << 16, 1 << 20)]), map.count(PRESENT));
     }

@@ -1,8 +1,9 @@
-//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|upgrade|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist`.
+//! Set-up, demo, tests and lab from one command: `cargo xtask setup|test|upgrade|up|demo|report|harm|differential|zdtm|suites|services|lab|vm|dist|criu-types`.
 //!
-//! Every command but `setup --check` and `vm` first makes sure that the set-up is done, so a fresh checkout needs no other step.
+//! Every command but `setup --check`, `vm` and `criu-types` first makes sure that the set-up is done, so a fresh checkout needs no other step.
 
 mod cpu_time;
+mod criu_types;
 mod dist;
 mod doctests;
 mod junit;
@@ -114,6 +115,8 @@ enum Task {
     Vm(vm::Vm),
     /// Build a Debian package and a tarball for installation, into target/dist
     Dist(dist::Dist),
+    /// Generate the Rust types of CRIU's images and requests, after a patch has changed a `.proto` file
+    CriuTypes,
     /// Pass a command to the lab, which starts no daemons: up, down, list, exec, shell, selftest
     #[command(disable_help_flag = true)]
     Lab {
@@ -159,6 +162,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Harm { arguments } => release::harm(&workspace, arguments),
         Task::Differential { arguments } => release::differential(&workspace, arguments),
         Task::Dist(dist) => dist::run(&workspace, &dist),
+        Task::CriuTypes => criu_types::run(&workspace).map(|()| ExitCode::SUCCESS),
         Task::Vm(vm) => vm::run(&workspace, &vm),
         Task::Lab { arguments } => release::lab(&workspace, &arguments),
     }

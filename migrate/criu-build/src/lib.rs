@@ -36,9 +36,7 @@ pub fn recipe() -> String {
 /// # Errors
 /// The command that has failed; its output is in `log`.
 pub fn build(source: &Source, dir: &Path, log: &mut StepLog) -> Result<PathBuf> {
-    log.stage(&format!("unpacking CRIU {} and applying {} patches", source.version, PATCHES.len()));
-    let tree = source.unpack(dir, log)?;
-    apply_patches(dir, &tree, log)?;
+    let tree = unpack_patched(source, dir, log)?;
     log.stage("compiling CRIU, which takes a minute or two");
     make(&tree, source.version, log)?;
     let program = tree.join("criu/criu");
@@ -47,15 +45,21 @@ pub fn build(source: &Source, dir: &Path, log: &mut StepLog) -> Result<PathBuf> 
     Ok(program)
 }
 
-fn apply_patches(dir: &Path, tree: &Path, log: &mut StepLog) -> Result<()> {
+/// Unpacks the source in the absolute path `dir`, which is emptied first, and applies the patches. Returns the top of the source tree.
+///
+/// # Errors
+/// As [`build`].
+pub fn unpack_patched(source: &Source, dir: &Path, log: &mut StepLog) -> Result<PathBuf> {
+    log.stage(&format!("unpacking CRIU {} and applying {} patches", source.version, PATCHES.len()));
+    let tree = source.unpack(dir, log)?;
     for (name, text) in PATCHES {
         let file = dir.join(name);
         fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
         let mut patch = Command::new("patch");
         patch.args(["--strip=1", "--batch", "--forward", "--no-backup-if-mismatch"]);
-        log.run(patch.arg("--directory").arg(tree).arg("--input").arg(&file)).with_context(|| format!("cannot apply {name}"))?;
+        log.run(patch.arg("--directory").arg(&tree).arg("--input").arg(&file)).with_context(|| format!("cannot apply {name}"))?;
     }
-    Ok(())
+    Ok(tree)
 }
 
 fn make(tree: &Path, version: &str, log: &mut StepLog) -> Result<()> {

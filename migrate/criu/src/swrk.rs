@@ -223,7 +223,7 @@ impl Worker {
 
     /// Sends the request.
     pub(crate) fn ask(&self, kind: rpc::CriuReqType, opts: rpc::CriuOpts) -> Result<(), CriuError> {
-        self.send(&rpc::CriuReq { r#type: kind as i32, opts: Some(opts), notify_success: None })
+        self.send(&rpc::CriuReq { r#type: kind as i32, opts: Some(opts), ..rpc::CriuReq::default() })
     }
 
     /// Answers notifications until the response comes.
@@ -248,7 +248,11 @@ impl Worker {
                 };
                 // It waited for us.
                 deadline += asked.elapsed();
-                self.send(&rpc::CriuReq { r#type: rpc::CriuReqType::Notify as i32, opts: None, notify_success: Some(go_on) })?;
+                self.send(&rpc::CriuReq {
+                    r#type: rpc::CriuReqType::Notify as i32,
+                    notify_success: Some(go_on),
+                    ..rpc::CriuReq::default()
+                })?;
                 continue;
             }
             // It has let go of everybody.

@@ -8,9 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use mosix_api::checkpoint::{Content, MAPPED_PREFIX, Manifest};
+use mosix_criu::images::cores::Cores;
 use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::{self, Timens, Timespec};
-use mosix_criu::images::{fpu, mapped, unnamed, written};
+use mosix_criu::images::messages::{Timens, Timespec};
+use mosix_criu::images::{Records, fpu, mapped, unnamed, written};
 use nix::libc;
 use nix::time::ClockId;
 use tempfile::TempDir;
@@ -53,7 +54,9 @@ impl Images {
                 if entry.file_name() == REMAPS { fs::copy(entry.path(), link).map(drop) } else { symlink(entry.path(), link) }?;
             }
         }
-        fpu::fit(new.path(), fpu::Cpu::own())?;
+        let mut cores = Cores::read(new.path())?;
+        fpu::fit(&mut cores, fpu::Cpu::own())?;
+        cores.save()?;
         let mut images = Self { dir: new, replaced: Vec::new(), copies: None, unnamed: Vec::new() };
         images.replace_programs(dir, manifest).context("cannot provide the saved programs and libraries of the process")?;
         written::accept_growth(images.dir.path())?;
@@ -63,8 +66,7 @@ impl Images {
 
     /// The paths by which CRIU opens files and directories.
     pub(crate) fn paths(&self) -> Result<BTreeSet<PathBuf>> {
-        let files: Vec<messages::File> = Image::open(&self.dir.path().join("files.img"), Kind::Files)?.all()?;
-        Ok(files.iter().filter_map(|file| file.reg.as_ref()).map(written::path_of).collect())
+        Ok(Records::files(self.dir.path())?.regular().map(written::path_of).collect())
     }
 
     fn replace_programs(&mut self, dir: &Path, manifest: &Manifest) -> Result<()> {

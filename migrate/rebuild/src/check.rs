@@ -6,17 +6,16 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use mosix_attributes::stat_times;
-use mosix_criu::images::PAGE_BYTES;
 use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::PstreeItem;
+use mosix_criu::images::messages::{Creds, Pstree, RemapFilePath, SeccompMode, SkPacket, ThreadCore};
 use mosix_criu::images::pagemap::INHERIT;
+use mosix_criu::images::{PAGE_BYTES, Records};
 use mosix_protocol::agent::Carried;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
 
 use crate::build::RESERVED;
-use crate::images::messages::{Credentials, Packet, Thread};
-use crate::images::{Process, Tree, records, status};
+use crate::images::{Process, Tree, status};
 
 /// Most memory that children may still share with their parents. Each gets its own copy, during the downtime.
 const MAX_FORKED_BYTES: u64 = 256 << 20;
@@ -27,7 +26,8 @@ const BACKLOG: &str = "backlog";
 pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
     let has_backlog = !carried.callers.is_empty() || dir.join(BACKLOG).exists();
     ensure!(!has_backlog, MoveError::transient("it has connections that it has not accepted yet"));
-    ensure!(records::<()>(&dir.join("remap-fpath.img"), Kind::RemapPath)?.is_empty(), "it uses a deleted directory or special file");
+    let remaps = Records::<RemapFilePath>::read_optional(dir.join("remap-fpath.img"), Kind::RemapPath)?;
+    ensure!(remaps.is_empty(), "it uses a deleted directory or special file");
     ensure!(!has_descriptors_in_flight(dir)?, MoveError::transient("it has sent a descriptor that it has not received yet"));
     start_times(tree, dir)?;
     let tables: BTreeSet<u32> = tree.processes.iter().map(|process| process.ids.files_id).collect();
@@ -45,7 +45,7 @@ pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
 
 /// A process that was started away gets the start time of its stub. psutil and Java would take it for another process with the same PID.
 fn start_times(tree: &Tree, dir: &Path) -> Result<()> {
-    if tree.files.values().filter_map(|file| file.regular.as_ref()).any(|file| stat_times::is_reader(&file.name)) {
+    if tree.files.values().filter_map(|file| file.reg.as_ref()).any(|file| stat_times::is_reader(&file.name)) {
         let unread = stat_times::unread(dir);
         let may_be_known = |pid: i32| tree.process(pid).is_some() && !unread.is_some_and(|unread| unread.contains(pid));
         for (pid, times) in stat_times::stored(dir)?.into_iter().filter(|(pid, _)| may_be_known(*pid)) {
@@ -59,11 +59,11 @@ fn start_times(tree: &Tree, dir: &Path) -> Result<()> {
 fn has_descriptors_in_flight(dir: &Path) -> Result<bool> {
     let Some(path) = Some(dir.join("sk-queues.img")).filter(|path| path.exists()) else { return Ok(false) };
     let mut queues = Image::open(&path, Kind::SocketQueues)?;
-    while let Some(packet) = queues.record::<Packet>()? {
-        if !packet.rights.is_empty() {
+    while let Some(packet) = queues.record::<SkPacket>()? {
+        if !packet.scm.is_empty() {
             return Ok(true);
         }
-        queues.skip(packet.bytes as usize);
+        queues.data(packet.length)?;
     }
     Ok(false)
 }
@@ -74,24 +74,24 @@ pub(crate) fn stub(tree: &Tree, process: &Process) -> Result<()> {
     family(tree, &process.item)?;
     let status = procfs::leader_text(pid, "status")?;
     let filters: usize = procfs::number(&status, "Seccomp_filters").unwrap_or(0);
-    let mode: u32 = procfs::number(&status, "Seccomp").unwrap_or(0);
+    let mode: i32 = procfs::number(&status, "Seccomp").unwrap_or(0);
     // CRIU lists the filters that all threads have only for the leader.
     let leader = &process.leader.thread;
-    let first = tree.filters.all.get(leader.filter as usize).filter(|_| leader.seccomp_mode == libc::SECCOMP_MODE_FILTER);
-    let has_common_filters = first.is_some_and(|filter| filter.flags & libc::SECCOMP_FILTER_FLAG_TSYNC != 0);
+    let first = tree.filters.get(leader.seccomp_filter() as usize).filter(|_| leader.seccomp_mode() == SeccompMode::Filter);
+    let has_common_filters = first.is_some_and(|filter| u64::from(filter.flags()) & libc::SECCOMP_FILTER_FLAG_TSYNC != 0);
     ensure!(first.is_none() || has_common_filters, "the threads of process {pid} have different seccomp filters");
-    for thread in process.cores().map(|core| &core.thread) {
-        ensure!(has_credentials(&status, &thread.credentials), "process {pid} has changed its user, groups or capabilities");
-        let thread = if has_common_filters { leader } else { thread };
-        ensure!((thread.seccomp_mode, filters_of(tree, thread)) == (mode, filters), "process {pid} has a new seccomp filter");
+    for core in process.cores() {
+        ensure!(has_credentials(&status, &core.credentials), "process {pid} has changed its user, groups or capabilities");
+        let thread = if has_common_filters { leader } else { &core.thread };
+        ensure!((thread.seccomp_mode.unwrap_or(0), filters_of(tree, thread)) == (mode, filters), "process {pid} has a new seccomp filter");
     }
     let root = std::fs::read_link(format!("/proc/{pid}/root"))?;
-    ensure!(tree.regular(process.fs.root)?.name == root.as_os_str().as_bytes(), "process {pid} has changed its root directory");
+    ensure!(tree.regular(process.fs.root_id)?.name == root.as_os_str().as_bytes(), "process {pid} has changed its root directory");
     Ok(())
 }
 
 /// Within the group, a stub must have the parent, process group and session of its process. Relatives outside it are those of the stub.
-pub(crate) fn family(tree: &Tree, item: &PstreeItem) -> Result<()> {
+pub(crate) fn family(tree: &Tree, item: &Pstree) -> Result<()> {
     let pid = item.pid.cast_signed();
     let stat = Stat::of_thread(pid, pid).with_context(|| MoveError::transient(format!("process {pid} has no stub")))?;
     let member = |pid: i32| tree.process(pid).map(|process| process.pid);
@@ -105,16 +105,16 @@ pub(crate) fn family(tree: &Tree, item: &PstreeItem) -> Result<()> {
     Ok(())
 }
 
-fn filters_of(tree: &Tree, thread: &Thread) -> usize {
-    let (all, oldest) = (&tree.filters.all, (thread.seccomp_mode == libc::SECCOMP_MODE_FILTER).then_some(thread.filter));
-    std::iter::successors(oldest, |index| all.get(*index as usize)?.next).take(all.len()).count()
+fn filters_of(tree: &Tree, thread: &ThreadCore) -> usize {
+    let (all, oldest) = (&tree.filters, (thread.seccomp_mode() == SeccompMode::Filter).then_some(thread.seccomp_filter()));
+    std::iter::successors(oldest, |index| all.get(*index as usize)?.prev).take(all.len()).count()
 }
 
-fn has_credentials(status: &str, wanted: &Credentials) -> bool {
+fn has_credentials(status: &str, wanted: &Creds) -> bool {
     let ids = |name| procfs::list(procfs::field(status, name).unwrap_or_default()).collect::<Vec<u32>>();
     let bits = |words: &[u32]| words.iter().rev().fold(0, |all: u64, word| all << 32 | u64::from(*word));
-    let Credentials { inheritable, permitted, effective, bounding, ambient, .. } = wanted;
-    let sets = [("CapInh", inheritable), ("CapPrm", permitted), ("CapEff", effective), ("CapBnd", bounding), ("CapAmb", ambient)];
+    let Creds { cap_inh, cap_prm, cap_eff, cap_bnd, cap_amb, .. } = wanted;
+    let sets = [("CapInh", cap_inh), ("CapPrm", cap_prm), ("CapEff", cap_eff), ("CapBnd", cap_bnd), ("CapAmb", cap_amb)];
     ids("Uid") == [wanted.uid, wanted.euid, wanted.suid, wanted.fsuid]
         && ids("Gid") == [wanted.gid, wanted.egid, wanted.sgid, wanted.fsgid]
         && ids("Groups") == wanted.groups
@@ -129,10 +129,10 @@ mod tests {
     fn a_process_that_has_dropped_any_privilege_differs_from_its_stub() {
         let status =
             "Uid:\t0\t0\t0\t0\nGid:\t0\t0\t0\t0\nGroups:\t4 \nCapInh:\t0\nCapPrm:\t100000003\nCapEff:\t0\nCapBnd:\t0\nCapAmb:\t0\n";
-        let same = Credentials { groups: vec![4], permitted: vec![3, 1], ..Credentials::default() };
+        let same = Creds { groups: vec![4], cap_prm: vec![3, 1], ..Creds::default() };
         assert!(has_credentials(status, &same));
-        assert!(!has_credentials(status, &Credentials { fsuid: 7, ..same.clone() }));
-        assert!(!has_credentials(status, &Credentials { groups: Vec::new(), ..same.clone() }));
-        assert!(!has_credentials(status, &Credentials { permitted: vec![3, 0], ..same }));
+        assert!(!has_credentials(status, &Creds { fsuid: 7, ..same.clone() }));
+        assert!(!has_credentials(status, &Creds { groups: Vec::new(), ..same.clone() }));
+        assert!(!has_credentials(status, &Creds { cap_prm: vec![3, 0], ..same }));
     }
 }

@@ -8,10 +8,9 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use mosix_api::checkpoint::{Checkpoint, MAPPED_PREFIX, Manifest, SavedFile, written_by_others};
 use mosix_attributes::carried::Group;
-use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::PstreeItem;
 use mosix_criu::images::written::{self, path_of};
-use mosix_criu::images::{calls, mapped, processes_in, unnamed};
+use mosix_criu::images::cores::Cores;
+use mosix_criu::images::{Records, calls, mapped, processes_in, unnamed};
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
@@ -44,7 +43,9 @@ pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dump
 pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoint> {
     // Written last before the process resumed.
     let frozen = fs::metadata(staged.join("files.img"))?;
-    calls::repeat_waits(staged)?;
+    let mut cores = Cores::read(staged)?;
+    calls::repeat_waits(&mut cores);
+    cores.save()?;
     // Deleted files are in the images. Their names may belong to other files.
     let deleted = unnamed::ids(staged)?;
     let files = written::written(staged)?.into_iter().filter(|file| !deleted.contains(&file.id));
@@ -104,8 +105,7 @@ fn open_as(uid: u32, path: &Path) -> Option<File> {
 
 /// Whether the root process is not the leader of its session.
 fn is_shell_job(images: &Path, pid: i32) -> Result<bool> {
-    let mut image = Image::open(&images.join("pstree.img"), Kind::Pstree)?;
-    while let Some(item) = image.record::<PstreeItem>()? {
+    for item in Records::tree(images)? {
         if item.pid == pid.unsigned_abs() {
             return Ok(item.sid != item.pid);
         }

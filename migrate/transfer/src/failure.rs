@@ -18,7 +18,7 @@ pub fn classify(error: &anyhow::Error) -> MoveError {
     if let Some(JudgeError::Stays { is_transient: true, .. }) = error.downcast_ref() {
         return MoveError::transient(why);
     }
-    if let Some(FitError::Lacks { .. }) = error.downcast_ref() {
+    if error.is::<FitError>() {
         return MoveError::new(Cause::Unfit, why);
     }
     match error.downcast_ref() {
@@ -100,7 +100,7 @@ mod tests {
             (restore(XSAVE), (Cause::Unfit, false)),
             (restore(SHORTAGE), (Cause::Failed, false)),
             (restore(DANGLING), (Cause::Failed, true)),
-            (FitError::Lacks { thread: 7, what: "a shadow stack" }.into(), (Cause::Unfit, false)),
+            (FitError { thread: 7, what: "a shadow stack" }.into(), (Cause::Unfit, false)),
             (std::io::Error::other(MoveError::transient("locked")).into(), (Cause::Failed, true)),
             (MoveError::new(Cause::NoRoom, "full").into(), (Cause::NoRoom, false)),
             (anyhow::Error::new(MoveError::transient("busy")).context("cannot freeze"), (Cause::Failed, true)),

@@ -8,11 +8,11 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_criu::images::file::{Builder, Image, Kind};
-use mosix_criu::images::messages::{Mm, PstreeItem};
+use mosix_criu::images::file::{self, Image, Kind};
+use mosix_criu::images::messages::Mm;
 use mosix_criu::images::pagemap::{INHERIT, LAZY, PARENT, PREMEM, PageMap, Place as PagePlace, Run};
 use mosix_criu::images::parent::{self, Owner};
-use mosix_criu::images::{processes_in, reserve, verify};
+use mosix_criu::images::{Records, processes_in, reserve, verify};
 use mosix_criu::lazy;
 use mosix_pages::window::Dest;
 use mosix_pages::{Arrived, Limits, Sink};
@@ -47,14 +47,17 @@ pub fn receive(mut stream: BlockingStream, dir: &Path, page_target: Option<PageT
 /// # Errors
 /// The copy could not run here.
 pub fn adapt(dir: &Path, clocks: mosix_protocol::agent::ClockOffsets) -> Result<()> {
+    use mosix_criu::images::cores::Cores;
     use mosix_criu::images::{calls, fpu, tcp};
     /// The original socket may still send for this long after the dump. The TCP timestamps of the copy are advanced by it.
     const TCP_TIMESTAMP_ADVANCE_MS: u32 = 200;
-    fpu::fit(dir, fpu::Cpu::own())?;
-    mosix_attributes::cpu::grown_state_bytes(dir).map_or(Ok(()), |bytes| fpu::check_signal_stacks(dir, bytes))?;
+    let mut cores = Cores::read(dir)?;
+    fpu::fit(&mut cores, fpu::Cpu::own())?;
+    mosix_attributes::cpu::grown_state_bytes(dir).map_or(Ok(()), |bytes| fpu::check_signal_stacks(&cores, bytes))?;
     crate::clock::settle(dir, clocks, crate::clock::MAX_WAIT)?;
     tcp::put_forward(dir, TCP_TIMESTAMP_ADVANCE_MS)?;
-    Ok(calls::repeat_waits(dir)?)
+    calls::repeat_waits(&mut cores);
+    Ok(cores.save()?)
 }
 
 /// Writes CRIU's page maps with the location of each page, and checks that no page is missing.
@@ -109,9 +112,7 @@ impl Memory {
         let path = dir.join(format!("mm-{pid}.img"));
         let mut mm: Mm = Image::open(&path, Kind::Mm)?.only()?;
         if reserve::claim_nothing(&mut mm) {
-            let mut image = Builder::new(Kind::Mm);
-            image.add(&mm);
-            image.write(&path)?;
+            file::write(&path, Kind::Mm, std::slice::from_ref(&mm))?;
         }
         Ok(Self { mm, map })
     }
@@ -119,12 +120,7 @@ impl Memory {
 
 /// The parent of each process in the images.
 fn parents(dir: &Path) -> Result<HashMap<i32, i32>> {
-    let mut image = Image::open(&dir.join("pstree.img"), Kind::Pstree)?;
-    let mut parents = HashMap::new();
-    while let Some(item) = image.record::<PstreeItem>()? {
-        parents.insert(item.pid.cast_signed(), item.ppid.cast_signed());
-    }
-    Ok(parents)
+    Ok(Records::tree(dir)?.iter().map(|item| (item.pid.cast_signed(), item.ppid.cast_signed())).collect())
 }
 
 /// Writes the page maps of shared memory that is in a store.

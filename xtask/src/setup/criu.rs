@@ -54,7 +54,7 @@ pub(crate) fn patched(workspace: &Workspace) -> Result<PatchedCriu> {
 }
 
 /// The tarball that the environment names, else one that was downloaded earlier, else the best of the mirror.
-pub(super) fn fetch_source(workspace: &Workspace, log: &mut StepLog) -> Result<Source> {
+pub(crate) fn fetch_source(workspace: &Workspace, log: &mut StepLog) -> Result<Source> {
     Source::from_environment()?.map_or_else(|| Source::download(&workspace.tools(), log), Ok)
 }
 

@@ -30,7 +30,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use crate::steplog::StepLog;
 use crate::workspace::Workspace;
 
-pub(crate) use criu::{PatchedCriu, patched as patched_criu};
+pub(crate) use criu::{PatchedCriu, fetch_source as fetch_criu_source, patched as patched_criu};
 pub(crate) use zdtm::folder as zdtm_folder;
 
 /// Whether a step's part is there.

@@ -6,108 +6,71 @@
 //! first, and the new call would not learn of it: then it stays at EINTR ([`super::signals`]). What waits for a time waits
 //! for what is left of it, if that is known ([`super::limits`]). Of calls that had been stopped before, [`super::restarts`] knows which they are.
 
-use std::path::Path;
-
 use mosix_sys::waits::{can_be_repeated, is_restarted};
-use prost::Message;
 
-use super::cores::{self, change};
+use super::cores::Cores;
+use super::limits;
+use super::messages::{UserX86Regs, UserX86RegsMode};
 use super::restarts::Restarts;
 use super::signals::{Interruption, interruption};
-use super::{ImageError, limits};
 
-/// `thread_info` of a core image, and `gpregs` of that.
-pub(super) const THREAD_INFO: u32 = 2;
-pub(super) const REGISTERS: u32 = 2;
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 /// Length of the instruction.
 const SYSCALL_BYTES: u64 = 2;
-/// A thread of a 32-bit program has other numbers.
-pub(super) const COMPAT: i32 = 2;
 
 /// Calls that CRIU itself has made again, and that any signal with a function ends.
 const ENDED: [i64; 2] = [libc::SYS_pause, libc::SYS_select];
 
-/// Those of `user_x86_regs_entry` that matter here.
-#[derive(Clone, Copy, PartialEq, Message)]
-struct Registers {
-    #[prost(uint64, optional, tag = "8")]
-    r10: Option<u64>,
-    #[prost(uint64, optional, tag = "11")]
-    ax: Option<u64>,
-    #[prost(uint64, optional, tag = "13")]
-    dx: Option<u64>,
-    #[prost(uint64, optional, tag = "14")]
-    si: Option<u64>,
-    #[prost(uint64, optional, tag = "15")]
-    di: Option<u64>,
-    #[prost(uint64, optional, tag = "16")]
-    orig_ax: Option<u64>,
-    #[prost(uint64, optional, tag = "17")]
-    ip: Option<u64>,
-    #[prost(int32, optional, tag = "28")]
-    mode: Option<i32>,
+/// Has all threads make such calls again.
+pub fn repeat_waits(cores: &mut Cores) {
+    let (left_ms, restarts) = (limits::left(cores.dir()), Restarts::of(cores.dir()));
+    for (thread, core) in cores.edit() {
+        let signal = interruption(core);
+        let Some(info) = &mut core.thread_info else { continue };
+        if let Some(registers) = after_stop(named(info.gpregs, restarts.call(thread)), left_ms.get(&thread).copied(), signal) {
+            info.gpregs = registers;
+        }
+    }
 }
 
-/// Has all threads in the image folder `dir` make such calls again.
-///
-/// # Errors
-/// An image cannot be read or written.
-pub fn repeat_waits(dir: &Path) -> Result<(), ImageError> {
-    let (left_ms, restarts) = (limits::left(dir), Restarts::of(dir));
-    cores::rewrite(dir, |thread, core| {
-        let left_ms = left_ms.get(&thread).copied();
-        let (signal, restarted) = (interruption(core), restarts.call(thread));
-        let after_stop = |registers: &[u8]| after_stop(&named(registers, restarted), left_ms, signal);
-        change(core, THREAD_INFO, |thread| change(thread, REGISTERS, after_stop))
-    })
+/// A thread of a 32-bit program has other numbers for its calls.
+pub(super) fn is_32_bit(registers: &UserX86Regs) -> bool {
+    registers.mode() == UserX86RegsMode::Compat
 }
 
-/// The same registers with the number of the call that goes on by restart_syscall(2), if it does. Of a field that comes twice the last one counts.
-fn named(registers: &[u8], restarted: Option<i64>) -> Vec<u8> {
-    let call = Registers::decode(registers).ok().and_then(|registers| registers.orig_ax);
-    let name = restarted
-        .filter(|_| call == Some(libc::SYS_restart_syscall as u64))
-        .map(|call| Registers { orig_ax: Some(call as u64), ..Registers::default() });
-    [registers, &name.map(|name| name.encode_to_vec()).unwrap_or_default()].concat()
+/// The same registers with the number of the call that goes on by restart_syscall(2), if it does.
+fn named(registers: UserX86Regs, restarted: Option<i64>) -> UserX86Regs {
+    let call = restarted.filter(|_| registers.orig_ax == libc::SYS_restart_syscall as u64);
+    call.map_or(registers, |call| UserX86Regs { orig_ax: call as u64, ..registers })
 }
 
 /// The registers with which a thread goes on, if they are others: `signal` is what it does first.
-fn after_stop(registers: &[u8], left_ms: Option<u64>, signal: Option<Interruption>) -> Option<Vec<u8>> {
-    let Some(signal) = signal else { return again(registers, left_ms) };
-    let now = Registers::decode(registers).ok()?;
-    let number = i64::try_from(now.orig_ax?).ok()?;
-    if ENDED.contains(&number) && now.ax == now.orig_ax && now.mode != Some(COMPAT) {
-        let ended = Registers { ax: Some(EINTR), ip: Some(now.ip?.checked_add(SYSCALL_BYTES)?), ..Registers::default() };
-        return Some([registers, &ended.encode_to_vec()].concat());
+fn after_stop(now: UserX86Regs, left_ms: Option<u64>, signal: Option<Interruption>) -> Option<UserX86Regs> {
+    let Some(signal) = signal else { return again(now, left_ms) };
+    let number = i64::try_from(now.orig_ax).ok()?;
+    if ENDED.contains(&number) && now.ax == now.orig_ax && !is_32_bit(&now) {
+        return Some(UserX86Regs { ax: EINTR, ip: now.ip.checked_add(SYSCALL_BYTES)?, ..now });
     }
-    if signal.restarts && is_restarted(number) { again(registers, left_ms) } else { None }
+    if signal.restarts && is_restarted(number) { again(now, left_ms) } else { None }
 }
 
-/// The registers as they were before the call, if it is one to be made again; with what is left of its time limit, if that is known. Of a field that comes twice the last one
-/// counts.
-fn again(registers: &[u8], left_ms: Option<u64>) -> Option<Vec<u8>> {
-    let now = Registers::decode(registers).ok()?;
-    let call = now.orig_ax?;
-    let number = i64::try_from(call).ok()?;
-    let is_wait = can_be_repeated(number, [now.di, now.si, now.dx, now.r10].map(Option::unwrap_or_default));
-    if now.ax != Some(EINTR) || now.mode == Some(COMPAT) || !is_wait {
+/// The registers as they were before the call, if it is one to be made again; with what is left of its time limit, if that is known.
+fn again(now: UserX86Regs, left_ms: Option<u64>) -> Option<UserX86Regs> {
+    let number = i64::try_from(now.orig_ax).ok()?;
+    if now.ax != EINTR || is_32_bit(&now) || !can_be_repeated(number, [now.di, now.si, now.dx, now.r10]) {
         return None;
     }
-    let before = Registers { ax: Some(call), ip: Some(now.ip?.checked_sub(SYSCALL_BYTES)?), ..Registers::default() };
-    Some([registers, &within(before, number, left_ms).encode_to_vec()].concat())
+    Some(within(UserX86Regs { ax: now.orig_ax, ip: now.ip.checked_sub(SYSCALL_BYTES)?, ..now }, number, left_ms))
 }
 
 /// The same call with another limit.
-fn within(before: Registers, number: i64, left_ms: Option<u64>) -> Registers {
+fn within(before: UserX86Regs, number: i64, left_ms: Option<u64>) -> UserX86Regs {
     let Some(left_ms) = left_ms.filter(|ms| i32::try_from(*ms).is_ok()) else { return before };
     match number {
-        libc::SYS_poll => Registers { dx: Some(left_ms), ..before },
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => Registers { r10: Some(left_ms), ..before },
+        libc::SYS_poll => UserX86Regs { dx: left_ms, ..before },
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => UserX86Regs { r10: left_ms, ..before },
         // Their limit is in memory, perhaps for other calls, too. This waits as long, for nothing, and says the same when it ends.
-        libc::SYS_nanosleep | libc::SYS_clock_nanosleep => {
-            Registers { ax: Some(libc::SYS_poll as u64), di: Some(0), si: Some(0), dx: Some(left_ms), ..before }
-        }
+        libc::SYS_nanosleep | libc::SYS_clock_nanosleep => UserX86Regs { ax: libc::SYS_poll as u64, di: 0, si: 0, dx: left_ms, ..before },
         _ => before,
     }
 }
@@ -115,75 +78,66 @@ fn within(before: Registers, number: i64, left_ms: Option<u64>) -> Registers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::file::{Builder, Image, Kind};
+    use crate::images::cores;
+    use crate::images::messages::{Core, ThreadInfoX86};
 
-    fn interrupted(call: i64) -> Registers {
-        Registers { ax: Some(EINTR), orig_ax: Some(call as u64), ip: Some(0x1002), ..Registers::default() }
+    fn interrupted(call: i64) -> UserX86Regs {
+        UserX86Regs { ax: EINTR, orig_ax: call as u64, ip: 0x1002, ..UserX86Regs::default() }
     }
 
     #[test]
     fn only_waits_are_repeated() {
-        let after =
-            |registers: Registers| again(&registers.encode_to_vec(), None).map(|bytes| Registers::decode(bytes.as_slice()).unwrap());
+        let after = |registers| again(registers, None);
         let poll = interrupted(libc::SYS_poll);
-        assert_eq!(after(poll), Some(Registers { ax: poll.orig_ax, ip: Some(0x1000), ..poll }));
-        assert_eq!(after(Registers { ax: Some(1), ..poll }), None);
+        assert_eq!(after(poll), Some(UserX86Regs { ax: poll.orig_ax, ip: 0x1000, ..poll }));
+        assert_eq!(after(UserX86Regs { ax: 1, ..poll }), None);
         assert_eq!(after(interrupted(libc::SYS_close)), None);
         // Not from a system call.
         assert_eq!(after(interrupted(-1)), None);
-        let sleep = Registers { di: Some(0x7000), ..interrupted(libc::SYS_nanosleep) };
-        assert!(after(Registers { si: Some(0x7000), ..sleep }).is_some() && after(Registers { si: Some(0), ..sleep }).is_some());
-        assert_eq!(after(Registers { si: Some(0x8000), ..sleep }), None, "the program itself knows how much is left");
+        let sleep = UserX86Regs { di: 0x7000, ..interrupted(libc::SYS_nanosleep) };
+        assert!(after(UserX86Regs { si: 0x7000, ..sleep }).is_some() && after(UserX86Regs { si: 0, ..sleep }).is_some());
+        assert_eq!(after(UserX86Regs { si: 0x8000, ..sleep }), None, "the program itself knows how much is left");
     }
 
     #[test]
     fn a_signal_that_came_before_ends_the_call() {
-        let after = |registers: Registers, restarts| {
-            let changed = after_stop(&registers.encode_to_vec(), None, Some(Interruption { restarts }));
-            changed.map(|bytes| Registers::decode(bytes.as_slice()).unwrap())
-        };
+        let after = |registers, restarts| after_stop(registers, None, Some(Interruption { restarts }));
         assert_eq!([false, true].map(|restarts| after(interrupted(libc::SYS_poll), restarts)), [None, None]);
         assert_eq!([false, true].map(|restarts| after(interrupted(libc::SYS_futex), restarts).is_some()), [false, true]);
-        let pause = Registers { ax: Some(libc::SYS_pause as u64), ..interrupted(libc::SYS_pause) };
-        assert_eq!(after(pause, true), Some(Registers { ax: Some(EINTR), ip: Some(0x1004), ..pause }));
+        let pause = UserX86Regs { ax: libc::SYS_pause as u64, ..interrupted(libc::SYS_pause) };
+        assert_eq!(after(pause, true), Some(UserX86Regs { ax: EINTR, ip: 0x1004, ..pause }));
     }
 
     #[test]
     fn a_call_that_was_stopped_before_is_made_again() {
-        let stopped = interrupted(libc::SYS_restart_syscall).encode_to_vec();
-        assert_eq!(again(&named(&stopped, None), None), None);
-        let after = Registers::decode(again(&named(&stopped, Some(libc::SYS_poll)), None).unwrap().as_slice()).unwrap();
-        assert_eq!((after.ax, after.ip), (Some(libc::SYS_poll as u64), Some(0x1000)));
-        let read = interrupted(libc::SYS_read).encode_to_vec();
-        assert_eq!(named(&read, Some(libc::SYS_poll)), read, "it has gone on since");
+        let stopped = interrupted(libc::SYS_restart_syscall);
+        assert_eq!(again(named(stopped, None), None), None);
+        let after = again(named(stopped, Some(libc::SYS_poll)), None).unwrap();
+        assert_eq!((after.ax, after.ip), (libc::SYS_poll as u64, 0x1000));
+        let read = interrupted(libc::SYS_read);
+        assert_eq!(named(read, Some(libc::SYS_poll)), read, "it has gone on since");
     }
 
     #[test]
     fn limits_go_on() {
-        let after = |registers: Registers| Registers::decode(again(&registers.encode_to_vec(), Some(70)).unwrap().as_slice()).unwrap();
-        assert_eq!(after(Registers { dx: Some(100), ..interrupted(libc::SYS_poll) }).dx, Some(70));
-        assert_eq!(after(Registers { r10: Some(100), ..interrupted(libc::SYS_epoll_wait) }).r10, Some(70));
-        let sleep = after(Registers { di: Some(0x7000), si: Some(0), ..interrupted(libc::SYS_nanosleep) });
-        assert_eq!((sleep.ax, sleep.di, sleep.si, sleep.dx), (Some(libc::SYS_poll as u64), Some(0), Some(0), Some(70)));
-        assert_eq!(after(interrupted(libc::SYS_futex)).dx, None);
+        let after = |registers| again(registers, Some(70)).unwrap();
+        assert_eq!(after(UserX86Regs { dx: 100, ..interrupted(libc::SYS_poll) }).dx, 70);
+        assert_eq!(after(UserX86Regs { r10: 100, ..interrupted(libc::SYS_epoll_wait) }).r10, 70);
+        let sleep = after(UserX86Regs { di: 0x7000, ..interrupted(libc::SYS_nanosleep) });
+        assert_eq!((sleep.ax, sleep.di, sleep.si, sleep.dx), (libc::SYS_poll as u64, 0, 0, 70));
+        assert_eq!(after(interrupted(libc::SYS_futex)).dx, 0);
     }
 
     #[test]
     fn all_else_in_an_image_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("core-7.img");
-        let registers = interrupted(libc::SYS_futex).encode_to_vec();
-        let message = |field: u8, content: &[u8]| [&[field << 3 | 2, content.len() as u8], content].concat();
-        // Each with fields before and behind of which nothing is known here.
-        let core = |registers: &[u8]| {
-            let thread = [&[0x08, 9][..], &message(2, registers), &message(4, b"tls")].concat();
-            [&[0x08, 1][..], &message(2, &thread), &message(5, b"more")].concat()
-        };
-        let mut image = Builder::new(Kind::Core);
-        image.add_raw(&core(&registers));
-        image.write(&path).unwrap();
-        repeat_waits(dir.path()).unwrap();
-        let mut image = Image::open(&path, Kind::Core).unwrap();
-        assert_eq!(image.raw_record().unwrap().unwrap(), core(&again(&registers, None).unwrap()));
+        let core =
+            |gpregs| Core { thread_info: Some(ThreadInfoX86 { clear_tid_addr: 9, gpregs, ..Default::default() }), ..Core::default() };
+        let registers = interrupted(libc::SYS_futex);
+        cores::write(dir.path(), 7, core(registers));
+        let mut cores = Cores::read(dir.path()).unwrap();
+        repeat_waits(&mut cores);
+        cores.save().unwrap();
+        assert_eq!(cores::of_thread(dir.path(), 7).unwrap(), core(again(registers, None).unwrap()));
     }
 }

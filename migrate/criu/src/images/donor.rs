@@ -5,22 +5,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use prost::Message;
-use prost::encoding::{bytes, uint64};
-
-use super::cores::change;
-use super::external::{REG, fields};
-use super::file::{Builder, Image, Kind};
-use super::messages::{File, KobjIds, Mm, PstreeItem, Vma};
+use super::file::{self, Image, Kind};
+use super::messages::{
+    Core, Fdinfo, File, Fs, Mm, Pstree, RegFile, SignalQueue, TaskCore, TaskKobjIds, TaskRlimits, TaskTimers, ThreadCore, Vma,
+};
 use super::pagemap::{PRESENT, PageMap, Run};
-use super::{ImageError, PAGE_BYTES, parent};
+use super::records::regular_entry;
+use super::{ImageError, PAGE_BYTES, Records, cores, parent};
 
 /// Above the numbers of all page files of the tree.
 const PAGES_ID: u32 = u32::MAX >> 1;
 /// A process needs a program, which is never run.
 const PROGRAM: &str = "/bin/sh";
-/// `REG` of CRIU's `fd_types`.
-const REGULAR_FILE: u64 = 1;
 /// CRIU needs a private page. The shared ones follow it.
 const PRIVATE_PAGE: u64 = 1 << 32;
 /// `VMA_AREA_REGULAR | VMA_ANON_PRIVATE`.
@@ -56,25 +52,21 @@ impl Donor<'_> {
     pub fn write(&self, dir: &Path) -> Result<(), ImageError> {
         let io = |source| ImageError::Io { path: dir.to_owned(), source };
         let read = |name: &str, kind| Image::open(&dir.join(format!("{name}-{}.img", self.model)), kind);
-        let write = |name: String, kind, record: Vec<u8>| {
-            let mut image = Builder::new(kind);
-            image.add_raw(&record);
-            image.write(&dir.join(name))
-        };
         let pid = self.pid.cast_unsigned();
-        write("pstree.img".into(), Kind::Pstree, PstreeItem { pid, ppid: 0, pgid: pid, sid: pid, threads: vec![pid] }.encode_to_vec())?;
-        let mut core = read("core", Kind::Core)?;
-        let bare = core.raw_record()?.and_then(bare_core).ok_or_else(|| core.malformed("not the image of a process".into()))?;
-        write(format!("core-{pid}.img"), Kind::Core, bare)?;
-        let ids: KobjIds = read("ids", Kind::Ids)?.only()?;
-        write(format!("ids-{pid}.img"), Kind::Ids, ids.encode_to_vec())?;
+        let own = |name: &str| dir.join(format!("{name}-{pid}.img"));
+        file::write(&dir.join("pstree.img"), Kind::Pstree, &[Pstree { pid, ppid: 0, pgid: pid, sid: pid, threads: vec![pid] }])?;
+        let no_process = || ImageError::Malformed { path: dir.to_owned(), what: format!("{} is not a process", self.model) };
+        let core = bare_core(cores::of_thread(dir, self.model.cast_unsigned())?).ok_or_else(no_process)?;
+        file::write(&own("core"), Kind::Core, &[core])?;
+        let ids: TaskKobjIds = read("ids", Kind::Ids)?.only()?;
+        file::write(&own("ids"), Kind::Ids, &[ids])?;
         let [root, program] = self.write_files(dir, ids.files_id)?;
-        write(format!("fs-{pid}.img"), Kind::Fs, numbers(&[(1, root.into()), (2, root.into())]))?;
+        file::write(&own("fs"), Kind::Fs, &[Fs { cwd_id: root, root_id: root, umask: None }])?;
         let flags = (nix::libc::MAP_PRIVATE | nix::libc::MAP_ANONYMOUS).cast_unsigned();
         let private = Vma { start: PRIVATE_PAGE, end: PRIVATE_PAGE + PAGE_BYTES, flags, status: PRIVATE_STATUS, fd: -1, ..Vma::default() };
         let vmas = std::iter::once(private).chain(self.mappings()).collect();
         let mm = Mm { exe_file_id: program, vmas, aios: Vec::new(), ..read("mm", Kind::Mm)?.only()? };
-        write(format!("mm-{pid}.img"), Kind::Mm, mm.encode_to_vec())?;
+        file::write(&own("mm"), Kind::Mm, &[mm])?;
         PageMap { pages_id: PAGES_ID, runs: vec![Run { start: PRIVATE_PAGE, pages: 1, flags: PRESENT }] }
             .write(&dir.join(parent::Owner::Process(self.pid).pagemap()))?;
         fs::write(dir.join(parent::pages(PAGES_ID)), [0; PAGE_BYTES as usize]).map_err(io)?;
@@ -84,63 +76,43 @@ impl Donor<'_> {
 
     /// Returns the IDs of the root directory and the program.
     fn write_files(&self, dir: &Path, table: u32) -> Result<[u32; 2], ImageError> {
-        let path = dir.join("files.img");
-        let (mut old, mut files, mut descriptors) =
-            (Image::open(&path, Kind::Files)?, Builder::new(Kind::Files), Builder::new(Kind::Fdinfo));
-        let mut kept = BTreeSet::new();
-        while let Some(record) = old.raw_record()? {
-            if let Some(file) = File::decode(record).ok().filter(|file| self.files.contains(&file.id)) {
-                files.add_raw(record);
-                kept.insert((file.id, file.kind.cast_unsigned()));
-            }
-        }
-        for (fd, (id, kind)) in (0..).zip(kept) {
-            descriptors.add_raw(&numbers(&[(1, id.into()), (2, 0), (3, kind.into()), (4, fd)]));
-        }
+        let mut files = Records::files(dir)?;
+        files.edit().retain(|file| self.files.contains(&file.id));
+        let kept: BTreeSet<_> = files.iter().map(|&File { id, r#type, .. }| (id, r#type)).collect();
+        let descriptors: Vec<_> = (0..).zip(kept).map(|(fd, (id, r#type))| Fdinfo { id, r#type, fd, ..Fdinfo::default() }).collect();
         let ids = [1, 2].map(|more| self.files.last().unwrap_or(&0) + more);
-        ids.into_iter().zip(["/", PROGRAM]).for_each(|(id, name)| files.add_raw(&regular_file(id.into(), name)));
-        files.write(&path)?;
-        descriptors.write(&dir.join(format!("fdinfo-{table}.img")))?;
+        let read_only = |(id, name): (u32, &str)| regular_entry(RegFile { id, name: name.into(), ..RegFile::default() });
+        files.edit().extend(ids.into_iter().zip(["/", PROGRAM]).map(read_only));
+        files.save()?;
+        file::write(&dir.join(format!("fdinfo-{table}.img")), Kind::Fdinfo, &descriptors)?;
         Ok(ids)
     }
 }
 
-/// Encodes integer fields, each with its tag.
-fn numbers(fields: &[(u32, u64)]) -> Vec<u8> {
-    let mut message = Vec::new();
-    fields.iter().for_each(|(tag, value)| uint64::encode(*tag, value, &mut message));
-    message
-}
-
-fn with(mut message: Vec<u8>, tag: u32, content: &[u8]) -> Vec<u8> {
-    bytes::encode(tag, &content.to_vec(), &mut message);
-    message
-}
-
-fn without(message: &[u8], tags: &[u32]) -> Option<Vec<u8>> {
-    Some(fields(message)?.iter().filter(|field| !tags.contains(&field.tag)).flat_map(|field| field.whole).copied().collect())
-}
-
-/// A `file_entry` that is opened read-only.
-fn regular_file(id: u64, name: &str) -> Vec<u8> {
-    const OWNER: u32 = 5;
-    const NAME: u32 = 6;
-    let file = with(numbers(&[(1, id), (2, 0), (3, 0)]), OWNER, &numbers(&[1, 2, 3, 4, 5].map(|tag| (tag, 0))));
-    with(numbers(&[(1, REGULAR_FILE), (2, id)]), REG, &with(file, NAME, name.as_bytes()))
-}
-
-/// A `core_entry` without the state that refers to memory or threads, or that could end the donor.
-fn bare_core(core: &[u8]) -> Option<Vec<u8>> {
+/// The same without the state that refers to memory or threads, or that could end the donor.
+fn bare_core(core: Core) -> Option<Core> {
     const NAME: &[u8] = b"mosix-donor";
-    let task = |task: &[u8]| {
-        let [state, name, timers, limits, signals, posix_timers] = [1, 6, 7, 8, 10, 4];
-        let task = change(&without(task, &[state, name, limits, signals])?, timers, |timers| without(timers, &[posix_timers]))?;
-        Some(with(with(with([task, numbers(&[(state, 1)])].concat(), name, NAME), limits, &[]), signals, &[]))
+    const ALIVE: u32 = 1;
+    let task = core.tc?;
+    let task = TaskCore {
+        task_state: ALIVE,
+        comm: NAME.into(),
+        timers: Some(TaskTimers { posix: Vec::new(), ..task.timers? }),
+        rlimits: Some(TaskRlimits::default()),
+        signals_s: Some(SignalQueue::default()),
+        ..task
     };
-    let thread = |thread: &[u8]| {
-        let [nice, policy, priority, death_signal, signals, seccomp, filter, name, rseq] = [3, 4, 5, 8, 9, 11, 12, 13, 15];
-        let thread = without(thread, &[nice, policy, priority, death_signal, signals, seccomp, filter, name, rseq])?;
-        Some(with(with(thread, signals, &[]), name, NAME))
+    let thread = ThreadCore {
+        sched_nice: None,
+        sched_policy: None,
+        sched_prio: None,
+        pdeath_sig: None,
+        signals_p: Some(SignalQueue::default()),
+        seccomp_mode: None,
+        seccomp_filter: None,
+        comm: Some(NAME.into()),
+        rseq_entry: None,
+        ..core.thread_core?
     };
-    change(&change(core, 3, task)?, 5, thread)
+    Some(Core { tc: Some(task), thread_core: Some(thread), ..core })
 }

@@ -50,30 +50,15 @@ pub enum Kind {
     Fs = 0x5140_3912,
     /// `sk-queues.img`
     SocketQueues = 0x5626_4026,
+    /// `tcp-stream-INODE.img`
+    TcpStream = 0x5146_5506,
+    /// `fifo-data.img`
+    FifoData = 0x5933_3054,
 }
 
 impl Kind {
-    pub(crate) fn magics(self) -> &'static [u32] {
-        const fn framed(kind: Kind) -> [u32; 2] {
-            [COMMON_MAGIC, kind as u32]
-        }
-        match self {
-            Self::Inventory => const { &[Self::Inventory as u32] },
-            Self::Pstree => const { &framed(Self::Pstree) },
-            Self::Pagemap => const { &framed(Self::Pagemap) },
-            Self::Core => const { &framed(Self::Core) },
-            Self::Mm => const { &framed(Self::Mm) },
-            Self::Files => const { &framed(Self::Files) },
-            Self::Timens => const { &framed(Self::Timens) },
-            Self::Seccomp => const { &framed(Self::Seccomp) },
-            Self::TtyInfo => const { &framed(Self::TtyInfo) },
-            Self::Fdinfo => const { &framed(Self::Fdinfo) },
-            Self::Fs => const { &framed(Self::Fs) },
-            Self::SocketQueues => const { &framed(Self::SocketQueues) },
-            Self::Ids => const { &framed(Self::Ids) },
-            Self::RemapPath => const { &framed(Self::RemapPath) },
-            Self::GhostFile => const { &framed(Self::GhostFile) },
-        }
+    pub(crate) fn magics(self) -> impl Iterator<Item = u32> {
+        (self != Self::Inventory).then_some(COMMON_MAGIC).into_iter().chain([self as u32])
     }
 }
 
@@ -100,7 +85,7 @@ impl Image {
         let mut image = Self { path: path.to_owned(), bytes: fs::read(path).map_err(io)?, at: 0 };
         for magic in kind.magics() {
             let found = image.word().ok_or_else(|| malformed("too short for an image".into()))?;
-            if found != *magic {
+            if found != magic {
                 return Err(malformed(format!("magic number {found:#x} instead of {magic:#x}: not a {kind:?} image")));
             }
         }
@@ -112,29 +97,29 @@ impl Image {
     /// # Errors
     /// It is cut off or is another message.
     pub fn record<M: Message + Default>(&mut self) -> Result<Option<M>, ImageError> {
-        let at = self.at;
-        let Some(bytes) = self.raw_record()? else { return Ok(None) };
-        M::decode(bytes).map(Some).map_err(|error| self.malformed(format!("the record at byte {at}: {error}")))
-    }
-
-    /// The next record as it is, if there is one.
-    ///
-    /// # Errors
-    /// It is cut off.
-    pub fn raw_record(&mut self) -> Result<Option<&[u8]>, ImageError> {
         if self.at == self.bytes.len() {
             return Ok(None);
         }
         let at = self.at;
-        let Some(length) = self.take() else {
+        let length = self.word().map(|length| length as usize).filter(|length| *length <= MAX_RECORD_BYTES);
+        let Some(bytes) = length.and_then(|length| self.take(length)) else {
             return Err(self.malformed(format!("the record at byte {at} is truncated")));
         };
-        Ok(self.bytes.get(self.at - length..self.at))
+        M::decode(bytes).map(Some).map_err(|error| self.malformed(format!("the record at byte {at}: {error}")))
     }
 
-    /// Skips data that follows a record.
-    pub fn skip(&mut self, bytes: usize) {
-        self.at = self.at.saturating_add(bytes).min(self.bytes.len());
+    /// The data that follows a record.
+    ///
+    /// # Errors
+    /// It is cut off.
+    pub fn data(&mut self, bytes: u32) -> Result<Vec<u8>, ImageError> {
+        let data = self.take(bytes as usize).map(<[u8]>::to_vec);
+        data.ok_or_else(|| self.malformed(format!("the data at byte {} is truncated", self.at)))
+    }
+
+    /// All that is left, undecoded.
+    pub(crate) fn rest(&self) -> &[u8] {
+        self.bytes.get(self.at..).unwrap_or_default()
     }
 
     /// Decodes all remaining records.
@@ -160,18 +145,24 @@ impl Image {
     }
 
     fn word(&mut self) -> Option<u32> {
-        let word = self.bytes.get(self.at..)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))?;
-        self.at += 4;
-        Some(word)
+        self.take(4)?.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))
     }
 
-    /// Moves behind a whole record and returns its length.
-    fn take(&mut self) -> Option<usize> {
-        let length = usize::try_from(self.word()?).ok().filter(|length| *length <= MAX_RECORD_BYTES)?;
-        let end = self.at.checked_add(length).filter(|end| *end <= self.bytes.len())?;
-        self.at = end;
-        Some(length)
+    fn take(&mut self, length: usize) -> Option<&[u8]> {
+        let bytes = self.bytes.get(self.at..)?.get(..length)?;
+        self.at += length;
+        Some(bytes)
     }
+}
+
+/// Writes an image with these records, as [`Builder::write`] does.
+///
+/// # Errors
+/// From the file system.
+pub fn write<M: Message>(path: &Path, kind: Kind, records: &[M]) -> Result<(), ImageError> {
+    let mut image = Builder::new(kind);
+    records.iter().for_each(|record| image.add(record));
+    image.write(path)
 }
 
 /// Builds an image.
@@ -183,20 +174,20 @@ pub struct Builder {
 impl Builder {
     /// An image of this kind, without records yet.
     pub fn new(kind: Kind) -> Self {
-        Self { bytes: kind.magics().iter().flat_map(|magic| magic.to_le_bytes()).collect() }
+        Self { bytes: kind.magics().flat_map(u32::to_le_bytes).collect() }
     }
 
     /// Adds a record.
     pub fn add<M: Message>(&mut self, message: &M) {
-        self.add_raw(&message.encode_to_vec());
+        let record = message.encode_to_vec();
+        // A message that was decoded, or made here, is far below 4 GiB.
+        self.add_data(&u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes());
+        self.add_data(&record);
     }
 
-    /// Adds a record that is encoded already.
-    pub fn add_raw(&mut self, record: &[u8]) {
-        // A message that was decoded, or made here, is far below 4 GiB.
-        let length = u32::try_from(record.len()).unwrap_or(u32::MAX);
-        self.bytes.extend_from_slice(&length.to_le_bytes());
-        self.bytes.extend_from_slice(record);
+    /// Adds data that follows a record.
+    pub fn add_data(&mut self, data: &[u8]) {
+        self.bytes.extend_from_slice(data);
     }
 
     /// The file's content.

@@ -7,20 +7,10 @@
 //! `mosix_attributes::cpu` deals with the registers that are saved on stacks.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count, _fxsave};
-use std::path::Path;
 use std::sync::OnceLock;
 
-use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
-
-use super::ImageError;
-use super::calls::THREAD_INFO;
-use super::cores::{self, change};
-use super::external::fields;
-
-/// `fpregs` of `thread_info`, and `xsave` of that.
-const FP_REGISTERS: u32 = 3;
-const XSAVE: u32 = 13;
+use super::cores::Cores;
+use super::messages::{UserX86Fpregs, UserX86Xsave};
 
 /// State components, as bits of XCR0.
 const X87_AND_SSE: u64 = 0b11;
@@ -62,136 +52,73 @@ fn own_mxcsr_mask() -> u32 {
     if area.0[7] == 0 { DEFAULT } else { area.0[7] }
 }
 
-/// Why the images cannot be restored on a CPU.
+/// Why the images cannot be restored on a CPU: a thread uses registers that it does not have.
 #[derive(Debug, thiserror::Error)]
-pub enum FitError {
-    /// A thread uses registers that the CPU does not have.
-    #[error("thread {thread} uses {what}, which this node's CPU lacks: the process can run only on nodes with a CPU like its present one")]
-    Lacks {
-        /// Its number in the images.
-        thread: i32,
-        /// The registers, in words.
-        what: &'static str,
-    },
-    /// An image cannot be read or written.
-    #[error(transparent)]
-    Image(#[from] ImageError),
+#[error("thread {thread} uses {what}, which this node's CPU lacks: the process can run only on nodes with a CPU like its present one")]
+pub struct FitError {
+    /// Its number in the images.
+    pub thread: i32,
+    /// The registers, in words.
+    pub what: &'static str,
 }
 
-/// `user_x86_fpregs_entry`, in part.
-#[derive(Clone, PartialEq, Message)]
-struct FpRegisters {
-    #[prost(uint32, required, tag = "7")]
-    mxcsr: u32,
-    #[prost(message, optional, tag = "13")]
-    xsave: Option<Xsave>,
-}
-
-/// `user_x86_xsave_entry`, in part. Linux supports no MPX any more, and memory with protection keys is refused at the dump.
-#[derive(Clone, PartialEq, Message)]
-struct Xsave {
-    /// The components that may be in another than their initial state.
-    #[prost(uint64, required, tag = "1")]
-    in_use: u64,
-    #[prost(uint32, repeated, packed = "false", tag = "2")]
-    ymm_upper: Vec<u32>,
-    #[prost(uint64, repeated, packed = "false", tag = "5")]
-    opmask: Vec<u64>,
-    #[prost(uint64, repeated, packed = "false", tag = "6")]
-    zmm_upper: Vec<u64>,
-    #[prost(uint64, repeated, packed = "false", tag = "7")]
-    zmm_high: Vec<u64>,
-    #[prost(message, optional, tag = "9")]
-    shadow_stack: Option<ShadowStack>,
-}
-
-/// `user_x86_cet_entry`, in part.
-#[derive(Clone, PartialEq, Message)]
-struct ShadowStack {
-    #[prost(uint64, required, tag = "1")]
-    features: u64,
-}
-
-/// Fits all threads in the image folder `dir` to `cpu`. A changed image replaces the old one, also if that is a symbolic link.
+/// Fits all threads to `cpu`.
 ///
 /// # Errors
-/// [`FitError`]; the images must not be restored then.
-pub fn fit(dir: &Path, cpu: Cpu) -> Result<(), FitError> {
-    let mut lacks = None;
-    cores::rewrite(dir, |thread, core| {
-        let fit = |registers: &[u8]| fitted(registers, cpu).map_err(|what| lacks = Some(FitError::Lacks { thread, what })).ok()?;
-        change(core, THREAD_INFO, |thread| change(thread, FP_REGISTERS, fit))
-    })?;
-    lacks.map_or(Ok(()), Err)
+/// The images must not be restored then.
+pub fn fit(cores: &mut Cores, cpu: Cpu) -> Result<(), FitError> {
+    for (thread, core) in cores.edit() {
+        if let Some(info) = &mut core.thread_info {
+            fit_registers(&mut info.fpregs, cpu).map_err(|what| FitError { thread, what })?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that each alternate signal stack holds a frame with so many bytes of registers, and a small handler.
 ///
 /// # Errors
 /// As [`fit`].
-pub fn check_signal_stacks(dir: &Path, state_bytes: u16) -> Result<(), FitError> {
-    /// `thread_core` of a core, and `sas` of that.
-    const THREAD_CORE: u32 = 5;
-    const SIGNAL_STACK: u32 = 7;
+pub fn check_signal_stacks(cores: &Cores, state_bytes: u16) -> Result<(), FitError> {
     const OTHER_BYTES: u64 = 2048;
-    #[derive(Clone, PartialEq, Message)]
-    struct Stack {
-        #[prost(uint64, required, tag = "2")]
-        bytes: u64,
+    for (thread, core) in cores.iter() {
+        let stack = core.thread_core.as_ref().and_then(|thread| thread.sas);
+        if stack.is_some_and(|stack| (1..u64::from(state_bytes) + OTHER_BYTES).contains(&stack.ss_size)) {
+            return Err(FitError { thread, what: "an alternate signal stack that needs small signal frames" });
+        }
     }
-    let mut lacks = None;
-    cores::rewrite(dir, |thread, core| {
-        let check = |stack: &[u8]| {
-            if (1..u64::from(state_bytes) + OTHER_BYTES).contains(&Stack::decode(stack).ok()?.bytes) {
-                lacks = Some(FitError::Lacks { thread, what: "an alternate signal stack that needs small signal frames" });
-            }
-            None
-        };
-        change(core, THREAD_CORE, |thread| change(thread, SIGNAL_STACK, check))
-    })?;
-    lacks.map_or(Ok(()), Err)
+    Ok(())
 }
 
-/// The registers for `cpu`; `None` if they fit as they are. The error names what it lacks.
-fn fitted(registers: &[u8], cpu: Cpu) -> Result<Option<Vec<u8>>, &'static str> {
-    // CRIU reports a malformed image.
-    let Ok(now) = FpRegisters::decode(registers) else { return Ok(None) };
-    if now.mxcsr & !cpu.mxcsr_mask != 0 {
+/// The error names what `cpu` lacks.
+fn fit_registers(registers: &mut UserX86Fpregs, cpu: Cpu) -> Result<(), &'static str> {
+    if registers.mxcsr & !cpu.mxcsr_mask != 0 {
         return Err("a floating-point mode (MXCSR)");
     }
-    if let Some(what) = now.xsave.as_ref().and_then(|xsave| xsave.lacking(cpu)) {
+    if let Some(what) = registers.xsave.as_ref().and_then(|xsave| lacking(xsave, cpu)) {
         return Err(what);
     }
-    Ok(match (now.xsave, cpu.components) {
-        (Some(_), None) => {
-            fields(registers).map(|all| all.iter().filter(|field| field.tag != XSAVE).flat_map(|field| field.whole).copied().collect())
-        }
+    if cpu.components.is_none() {
+        registers.xsave = None;
+    } else {
         // On a CPU with shadow stacks CRIU expects the field.
-        (None, Some(_)) => Some(with_initial_xsave(registers)),
-        _ => None,
-    })
+        registers.xsave.get_or_insert_with(|| UserX86Xsave { xstate_bv: X87_AND_SSE, ..UserX86Xsave::default() });
+    }
+    Ok(())
 }
 
-fn with_initial_xsave(registers: &[u8]) -> Vec<u8> {
-    let (xsave, mut new) = (Xsave { in_use: X87_AND_SSE, ..Xsave::default() }.encode_to_vec(), registers.to_vec());
-    encode_key(XSAVE, WireType::LengthDelimited, &mut new);
-    encode_varint(xsave.len() as u64, &mut new);
-    [new, xsave].concat()
-}
-
-impl Xsave {
-    fn lacking(&self, cpu: Cpu) -> Option<&'static str> {
-        let lacks = |component: u64| self.in_use & component != 0 && cpu.components.unwrap_or(0) & component == 0;
-        let wide = [(OPMASK, &self.opmask), (ZMM_UPPER, &self.zmm_upper), (ZMM_HIGH, &self.zmm_high)];
-        if wide.iter().any(|(component, words)| lacks(*component) && words.iter().any(|word| *word != 0)) {
-            Some("the registers of AVX-512")
-        } else if lacks(AVX) && self.ymm_upper.iter().any(|word| *word != 0) {
-            Some("the registers of AVX")
-        } else if cpu.components.is_none() && self.shadow_stack.as_ref().is_some_and(|stack| stack.features != 0) {
-            Some("a shadow stack")
-        } else {
-            None
-        }
+/// Linux supports no MPX, and memory with protection keys is refused at the dump.
+fn lacking(xsave: &UserX86Xsave, cpu: Cpu) -> Option<&'static str> {
+    let lacks = |component: u64| xsave.xstate_bv & component != 0 && cpu.components.unwrap_or(0) & component == 0;
+    let wide = [(OPMASK, &xsave.opmask_reg), (ZMM_UPPER, &xsave.zmm_upper), (ZMM_HIGH, &xsave.hi16_zmm)];
+    if wide.iter().any(|(component, words)| lacks(*component) && words.iter().any(|word| *word != 0)) {
+        Some("the registers of AVX-512")
+    } else if lacks(AVX) && xsave.ymmh_space.iter().any(|word| *word != 0) {
+        Some("the registers of AVX")
+    } else if cpu.components.is_none() && xsave.cet.is_some_and(|stack| stack.cet != 0) {
+        Some("a shadow stack")
+    } else {
+        None
     }
 }
 

@@ -5,9 +5,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::file::{Builder, Image, Kind};
-use super::messages::{File, Mm, RegFile};
-use super::{ImageError, processes_in};
+use super::file::{Image, Kind};
+use super::messages::{Mm, RegFile};
+use super::{ImageError, Records, processes_in};
 
 /// `VMA_FILE_PRIVATE` and `VMA_FILE_SHARED` of CRIU's image.h.
 const OF_FILE: u32 = 1 << 6 | 1 << 7;
@@ -28,11 +28,7 @@ pub fn programs(dir: &Path) -> Result<Vec<RegFile>, ImageError> {
     }
     let is_program = |file: &RegFile| code.contains(&file.id.into()) || mapped.contains(&file.id.into()) && file.name.starts_with(b"/usr/");
     let is_read_only = |file: &RegFile| file.flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32;
-    let (mut image, mut found) = (Image::open(&dir.join("files.img"), Kind::Files)?, Vec::new());
-    while let Some(file) = image.record::<File>()? {
-        found.extend(file.reg.filter(is_program).filter(is_read_only));
-    }
-    Ok(found)
+    Ok(Records::files(dir)?.regular().filter(|file| is_program(file) && is_read_only(file)).cloned().collect())
 }
 
 /// Has CRIU open other files for those with these IDs: by path and mode.
@@ -40,20 +36,14 @@ pub fn programs(dir: &Path) -> Result<Vec<RegFile>, ImageError> {
 /// # Errors
 /// `files.img` cannot be read or written.
 pub fn replace(dir: &Path, others: &BTreeMap<u32, (PathBuf, u32)>) -> Result<(), ImageError> {
-    use prost::Message;
-    /// Our CRIU refuses a private file whose owner is not the one in this field.
-    const OWNER: u32 = 1000;
-    let path = dir.join("files.img");
-    let (mut image, mut builder) = (Image::open(&path, Kind::Files)?, Builder::new(Kind::Files));
-    while let Some(record) = image.raw_record()? {
-        let changed = File::decode(record).ok().and_then(|file| {
-            let (reg, (path, mode)) = (file.reg?, others.get(&file.id)?);
-            let mut reg = RegFile { name: path.as_os_str().as_bytes().to_vec(), mode: Some(*mode), ..reg }.encode_to_vec();
-            path.metadata().iter().for_each(|found| prost::encoding::uint32::encode(OWNER, &found.uid(), &mut reg));
-            // Of two values of a field the last one counts.
-            super::cores::change(record, super::external::REG, |old| Some([old, &reg].concat()))
-        });
-        builder.add_raw(changed.as_deref().unwrap_or(record));
+    let mut files = Records::files(dir)?;
+    for file in files.edit_regular() {
+        let Some((path, mode)) = others.get(&file.id) else { continue };
+        (file.name, file.mode) = (path.as_os_str().as_bytes().to_vec(), Some(*mode));
+        // Our CRIU refuses a private file that has another owner.
+        if let Ok(found) = path.metadata() {
+            file.mosix_uid = Some(found.uid());
+        }
     }
-    builder.write(&path)
+    files.save()
 }

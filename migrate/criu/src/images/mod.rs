@@ -1,8 +1,8 @@
 //! Reading and writing CRIU's image files.
 //!
 //! An image is one or two magic numbers and then records, each a 32-bit length and a protobuf message (`images/*.proto` of CRIU 4.2.1). [`mod@file`]
-//! is that frame, [`messages`] the messages: complete for the images that we write ([`messages::Pagemap`], inventory, mm, timens, pstree),
-//! and in part for those that we only look into. On top of it: [`pagemap`] reads and writes page maps and merges our own list of pages into CRIU's,
+//! is that frame, [`messages`] the messages, which `cargo xtask criu-types` generates, and [`Records`] and [`cores::Cores`] hold images while
+//! they are changed. On top of it: [`pagemap`] reads and writes page maps and merges our own list of pages into CRIU's,
 //! [`parent`] writes the parent folder of a skeleton, [`external`] prepares files that others provide, [`unnamed`] those that may still get a name, [`sockets`] puts new Unix sockets in the place of old
 //! ones, [`tcp`] sets the clocks of connections, [`verify`] tells the destination what came of its regions, [`terminals`] which terminals there are,
 //! [`seccomp`] what filters do, [`signals`] what was sent and not taken. [`calls`] has waits begin again, [`limits`] with the time that they have left. [`restarts`] tells which they were. [`open_files`] gives limits back that a dump had raised. [`orphans`] has a copy outlive
@@ -11,7 +11,7 @@
 //! calls that were partly done. [`oom`] gives it its own `oom_score_adj`, [`mapped`] other paths for its libraries, and [`shared`] for its semaphores. [`far`] adds pages that a pager had.
 
 pub mod calls;
-mod cores;
+pub mod cores;
 pub mod cpu_time;
 pub mod credentials;
 pub mod donor;
@@ -31,6 +31,7 @@ pub mod parent;
 pub(crate) mod partial;
 pub mod positions;
 pub mod queues;
+mod records;
 pub mod renamed;
 pub mod reserve;
 pub mod restarts;
@@ -52,7 +53,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use file::{Image, Kind};
-use messages::{KobjIds, OpenFile, PstreeItem};
+use messages::{Fdinfo, Pstree, TaskKobjIds};
+pub use records::Records;
 
 /// Why an image could not be read or written.
 // `r#source` keeps a cause that the message contains out of the error chain.
@@ -84,12 +86,8 @@ pub const PAGE_BYTES: u64 = 4096;
 /// # Errors
 /// The list of processes cannot be read.
 pub fn numbers_in(images_dir: &Path) -> Result<BTreeSet<i32>, ImageError> {
-    let mut tree = Image::open(&images_dir.join("pstree.img"), Kind::Pstree)?;
-    let mut numbers = BTreeSet::new();
-    while let Some(PstreeItem { pid, pgid, sid, threads, .. }) = tree.record()? {
-        numbers.extend(threads.into_iter().chain([pid, pgid, sid]).map(u32::cast_signed));
-    }
-    Ok(numbers)
+    let numbers = |Pstree { pid, pgid, sid, threads, .. }| threads.into_iter().chain([pid, pgid, sid]);
+    Ok(Records::tree(images_dir)?.into_iter().flat_map(numbers).map(u32::cast_signed).collect())
 }
 
 /// Numbers of the descriptors that a process of the images in a folder has.
@@ -97,13 +95,9 @@ pub fn numbers_in(images_dir: &Path) -> Result<BTreeSet<i32>, ImageError> {
 /// # Errors
 /// They cannot be read.
 pub fn descriptors_of(images_dir: &Path, pid: i32) -> Result<Vec<u32>, ImageError> {
-    let KobjIds { files_id, .. } = Image::open(&images_dir.join(format!("ids-{pid}.img")), Kind::Ids)?.only()?;
-    let mut image = Image::open(&images_dir.join(format!("fdinfo-{files_id}.img")), Kind::Fdinfo)?;
-    let mut descriptors = Vec::new();
-    while let Some(OpenFile { fd, .. }) = image.record()? {
-        descriptors.push(fd);
-    }
-    Ok(descriptors)
+    let TaskKobjIds { files_id, .. } = Image::open(&images_dir.join(format!("ids-{pid}.img")), Kind::Ids)?.only()?;
+    let descriptors: Vec<Fdinfo> = Image::open(&images_dir.join(format!("fdinfo-{files_id}.img")), Kind::Fdinfo)?.all()?;
+    Ok(descriptors.iter().map(|descriptor| descriptor.fd).collect())
 }
 
 /// The processes of the images in a folder that had not ended.
@@ -119,4 +113,16 @@ pub fn processes_in(images_dir: &Path) -> io::Result<Vec<i32>> {
     }
     pids.sort_unstable();
     Ok(pids)
+}
+
+/// The images in `dir` whose names are `prefix` and a decimal number, each with that number.
+fn numbered(dir: &Path, prefix: &str) -> Result<Vec<(u32, PathBuf)>, ImageError> {
+    let failed = |source| ImageError::Io { path: dir.to_owned(), source };
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let number = entry.file_name().to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(".img")?.parse().ok());
+        all.extend(number.map(|number| (number, entry.path())));
+    }
+    Ok(all)
 }

@@ -4,66 +4,39 @@
 
 use std::path::Path;
 
-use prost::Message;
-
-use super::ImageError;
-use super::cores::{self, change};
-use super::file::{Image, Kind};
-use super::messages::PstreeItem;
-
-/// `thread_core` of a core image.
-const THREAD: u32 = 5;
-
-/// Those of `thread_core_entry` that matter here.
-#[derive(Clone, PartialEq, Message)]
-struct Thread {
-    #[prost(uint32, optional, tag = "8")]
-    parent_death_signal: Option<u32>,
-}
+use super::cores::Cores;
+use super::{ImageError, Records};
 
 /// The root of the images in the folder `dir` has init as its parent: its threads do not ask for the signal any more.
 ///
 /// # Errors
 /// An image cannot be read or written.
 pub fn outlive_parent(dir: &Path) -> Result<(), ImageError> {
-    let root: Option<PstreeItem> = Image::open(&dir.join("pstree.img"), Kind::Pstree)?.record()?;
-    let threads = root.map(|root| root.threads).unwrap_or_default();
-    cores::rewrite(dir, |thread, core| if threads.contains(&thread.cast_unsigned()) { change(core, THREAD, without_signal) } else { None })
-}
-
-/// Of a field that comes twice the last one counts.
-fn without_signal(thread: &[u8]) -> Option<Vec<u8>> {
-    let asked = Thread::decode(thread).ok()?.parent_death_signal?;
-    (asked != 0).then(|| [thread, &Thread { parent_death_signal: Some(0) }.encode_to_vec()].concat())
+    let threads = Records::tree(dir)?.into_iter().next().map(|root| root.threads).unwrap_or_default();
+    let mut cores = Cores::read(dir)?;
+    let of_root = cores.edit().filter(|(thread, _)| threads.contains(&thread.cast_unsigned()));
+    of_root.filter_map(|(_, core)| core.thread_core.as_mut()?.pdeath_sig.as_mut()).for_each(|signal| *signal = 0);
+    cores.save()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::file::Builder;
-
-    #[derive(Clone, PartialEq, Message)]
-    struct Core {
-        #[prost(message, optional, tag = "5")]
-        thread: Option<Thread>,
-    }
+    use crate::images::cores;
+    use crate::images::file::{self, Kind};
+    use crate::images::messages::{Core, Pstree, ThreadCore};
 
     #[test]
     fn only_threads_of_the_root_outlive_their_parent() {
         let dir = tempfile::tempdir().unwrap();
-        let path = |thread: u32| dir.path().join(format!("core-{thread}.img"));
-        let mut tree = Builder::new(Kind::Pstree);
-        for threads in [vec![7, 8], vec![9]] {
-            tree.add(&PstreeItem { pid: threads[0], threads, ..PstreeItem::default() });
-        }
-        tree.write(&dir.path().join("pstree.img")).unwrap();
+        let tree = [vec![7, 8], vec![9]].map(|threads| Pstree { pid: threads[0], threads, ..Pstree::default() });
+        file::write(&dir.path().join("pstree.img"), Kind::Pstree, &tree).unwrap();
         for thread in 7..10 {
-            let mut core = Builder::new(Kind::Core);
-            core.add(&Core { thread: Some(Thread { parent_death_signal: Some(9) }) });
-            core.write(&path(thread)).unwrap();
+            let thread_core = Some(ThreadCore { pdeath_sig: Some(9), ..ThreadCore::default() });
+            cores::write(dir.path(), thread, Core { thread_core, ..Core::default() });
         }
         outlive_parent(dir.path()).unwrap();
-        let signal = |thread| Image::open(&path(thread), Kind::Core).unwrap().only::<Core>().unwrap().thread.unwrap().parent_death_signal;
+        let signal = |thread| cores::of_thread(dir.path(), thread).unwrap().thread_core.unwrap().pdeath_sig;
         assert_eq!([7, 8, 9].map(signal), [Some(0), Some(0), Some(9)]);
     }
 }

@@ -5,29 +5,12 @@ use std::path::Path;
 
 use mosix_sys::partial::{Jump, Rest};
 use mosix_sys::procfs::{innermost_pid, threads};
-use prost::Message;
 
 use super::ImageError;
-use super::calls::{COMPAT, REGISTERS, THREAD_INFO};
-use super::cores::{self, change};
+use super::calls::is_32_bit;
+use super::cores::Cores;
+use super::messages::UserX86Regs;
 use super::signals::interruption;
-
-/// Those of `user_x86_regs_entry` that matter here.
-#[derive(Clone, Copy, PartialEq, Message)]
-struct Registers {
-    #[prost(uint64, optional, tag = "7")]
-    r11: Option<u64>,
-    #[prost(uint64, optional, tag = "11")]
-    ax: Option<u64>,
-    #[prost(uint64, optional, tag = "12")]
-    cx: Option<u64>,
-    #[prost(uint64, optional, tag = "16")]
-    orig_ax: Option<u64>,
-    #[prost(uint64, optional, tag = "17")]
-    ip: Option<u64>,
-    #[prost(int32, optional, tag = "28")]
-    mode: Option<i32>,
-}
 
 /// The threads whose calls may be partly done, by their own numbers.
 #[derive(Debug, Default)]
@@ -45,17 +28,21 @@ impl PartialCalls {
         if self.0.is_empty() {
             return Ok(());
         }
-        cores::rewrite(dir, |thread, core| {
-            let rest = self.0.get(&thread).filter(|_| interruption(core).is_none())?;
-            change(core, THREAD_INFO, |thread| change(thread, REGISTERS, |registers| continued(registers, rest)))
-        })
+        let mut cores = Cores::read(dir)?;
+        for (thread, core) in cores.edit() {
+            let rest = self.0.get(&thread).filter(|_| interruption(core).is_none());
+            if let (Some(rest), Some(info)) = (rest, &mut core.thread_info) {
+                info.gpregs = continued(info.gpregs, rest).unwrap_or(info.gpregs);
+            }
+        }
+        cores.save()
     }
 }
 
-/// Of a field that comes twice the last one counts.
-fn continued(registers: &[u8], rest: &Rest) -> Option<Vec<u8>> {
-    let now = Registers::decode(registers).ok().filter(|now| now.mode != Some(COMPAT))?;
-    let Jump { ip, rcx, r11 } = rest.jump(now.ip?, now.cx?, now.ax?)?;
-    let new = Registers { ip: Some(ip), cx: Some(rcx), r11: Some(r11), ax: now.orig_ax, ..Registers::default() };
-    Some([registers, &new.encode_to_vec()].concat())
+fn continued(now: UserX86Regs, rest: &Rest) -> Option<UserX86Regs> {
+    if is_32_bit(&now) {
+        return None;
+    }
+    let Jump { ip, rcx, r11 } = rest.jump(now.ip, now.cx, now.ax)?;
+    Some(UserX86Regs { ip, cx: rcx, r11, ax: now.orig_ax, ..now })
 }

@@ -2,20 +2,16 @@
 
 use std::path::Path;
 
-use super::ImageError;
-use super::file::{Image, Kind};
+use super::file::Kind;
+use super::messages::Seccomp;
+use super::{ImageError, Records};
 
-/// A filter's program; the rest of the message does not matter here.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Filter {
-    #[prost(bytes = "vec", required, tag = "1")]
-    program: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Filters {
-    #[prost(message, repeated, tag = "1")]
-    all: Vec<Filter>,
+/// Reads the image, which has at most one record.
+///
+/// # Errors
+/// The image cannot be read.
+pub fn read(images_dir: &Path) -> Result<Records<Seccomp>, ImageError> {
+    Records::read_optional(images_dir.join("seccomp.img"), Kind::Seccomp)
 }
 
 /// Whether a filter asks another process about some calls (`SECCOMP_RET_USER_NOTIF`). That one cannot come along, and the calls would fail.
@@ -23,17 +19,8 @@ struct Filters {
 /// # Errors
 /// The image cannot be read.
 pub fn asks_others(images_dir: &Path) -> Result<bool, ImageError> {
-    let path = images_dir.join("seccomp.img");
-    if !path.exists() {
-        return Ok(false);
-    }
-    let mut image = Image::open(&path, Kind::Seccomp)?;
-    while let Some(filters) = image.record::<Filters>()? {
-        if filters.all.iter().any(|filter| filter.program.chunks_exact(8).any(returns_to_others)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let mut filters = read(images_dir)?.into_iter().flat_map(|record| record.seccomp_filters);
+    Ok(filters.any(|filter| filter.filter.chunks_exact(8).any(returns_to_others)))
 }
 
 /// An instruction is a code, two jumps and a constant (`struct sock_filter`).
@@ -46,7 +33,8 @@ fn returns_to_others(instruction: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::file::Builder;
+    use crate::images::file;
+    use crate::images::messages::SeccompFilter;
 
     #[test]
     fn a_supervised_process_is_known_by_its_filter() {
@@ -55,9 +43,8 @@ mod tests {
         for (action, wanted) in [(0x7fff_0000u32, false), (0x7fc0_0000, true), (0x0005_0001, false)] {
             let mut program = vec![0x20, 0, 0, 0, 0, 0, 0xc0, 0x7f, 6, 0, 0, 0];
             program.extend_from_slice(&action.to_le_bytes());
-            let mut builder = Builder::new(Kind::Seccomp);
-            builder.add(&Filters { all: vec![Filter { program }] });
-            std::fs::write(dir.path().join("seccomp.img"), builder.finish()).unwrap();
+            let seccomp_filters = vec![SeccompFilter { filter: program, ..SeccompFilter::default() }];
+            file::write(&dir.path().join("seccomp.img"), Kind::Seccomp, &[Seccomp { seccomp_filters }]).unwrap();
             assert_eq!(asks_others(dir.path()).unwrap(), wanted);
         }
     }

@@ -1,13 +1,11 @@
 //! Signals that had been sent to processes and not been taken when they were dumped: CRIU's images have them, and so the copies get them.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
-use prost::Message;
-
 use super::ImageError;
-use super::file::{Image, Kind};
+use super::cores::Cores;
+use super::messages::{Core, Sa};
 
 /// The last signal.
 const MAX: i32 = 64;
@@ -21,26 +19,6 @@ pub struct Pending {
     pub signo: i32,
     /// `si_code`
     pub code: i32,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Signal {
-    #[prost(bytes = "vec", required, tag = "1")]
-    siginfo: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Queue {
-    #[prost(message, repeated, tag = "1")]
-    signals: Vec<Signal>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Handler {
-    #[prost(uint64, required, tag = "1")]
-    function: u64,
-    #[prost(uint64, required, tag = "2")]
-    flags: u64,
 }
 
 /// Of `task_state`.
@@ -57,77 +35,30 @@ pub struct Signals {
     pub has_alarm: bool,
 }
 
-/// `itimer_entry`: what is left of it, if it is set.
-#[derive(Clone, PartialEq, Message)]
-struct Timer {
-    #[prost(uint64, required, tag = "3")]
-    left_s: u64,
-    #[prost(uint64, required, tag = "4")]
-    left_us: u64,
+/// The signal mask of a thread.
+pub(super) fn blocked(core: &Core) -> u64 {
+    core.thread_core.as_ref().and_then(|thread| thread.blk_sigset).or_else(|| Some(core.tc.as_ref()?.blk_sigset)).unwrap_or(0)
 }
 
-#[derive(Clone, PartialEq, Message)]
-struct Timers {
-    #[prost(message, required, tag = "1")]
-    real: Timer,
+/// Only the first thread of a process has them.
+fn handlers(core: &Core) -> impl Iterator<Item = (i32, &Sa)> {
+    // There are none for the two that cannot be handled.
+    let signals = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal));
+    signals.zip(core.tc.iter().flat_map(|process| &process.sigactions))
 }
 
-/// `task_core_entry`, which only the first thread of a process has.
-#[derive(Clone, PartialEq, Message)]
-struct Process {
-    #[prost(uint32, required, tag = "1")]
-    state: u32,
-    #[prost(uint64, optional, tag = "5")]
-    blocked: Option<u64>,
-    #[prost(message, optional, tag = "7")]
-    timers: Option<Timers>,
-    #[prost(message, optional, tag = "10")]
-    pending: Option<Queue>,
-    #[prost(message, repeated, tag = "15")]
-    handlers: Vec<Handler>,
+pub(super) fn has_nodefer_handler(core: &Core) -> bool {
+    const CRASHES: [i32; 5] = [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
+    handlers(core).any(|(signal, handler)| !CRASHES.contains(&signal) && handler.flags & libc::SA_NODEFER as u64 != 0)
 }
 
-/// `thread_core_entry`
-#[derive(Clone, PartialEq, Message)]
-struct Thread {
-    #[prost(uint64, optional, tag = "6")]
-    blocked: Option<u64>,
-    #[prost(message, optional, tag = "9")]
-    pending: Option<Queue>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Core {
-    #[prost(message, optional, tag = "3")]
-    process: Option<Process>,
-    #[prost(message, optional, tag = "5")]
-    thread: Option<Thread>,
-}
-
-impl Core {
-    pub(super) fn blocked(&self) -> u64 {
-        self.thread.as_ref().and_then(|thread| thread.blocked).or_else(|| self.process.as_ref()?.blocked).unwrap_or(0)
-    }
-
-    fn handlers(&self) -> impl Iterator<Item = (i32, &Handler)> {
-        // There are none for the two that cannot be handled.
-        let signals = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal));
-        signals.zip(self.process.iter().flat_map(|process| &process.handlers))
-    }
-
-    pub(super) fn has_nodefer_handler(&self) -> bool {
-        const CRASHES: [i32; 5] = [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
-        self.handlers().any(|(signal, handler)| !CRASHES.contains(&signal) && handler.flags & libc::SA_NODEFER as u64 != 0)
-    }
-
-    /// For the process and for its first thread.
-    fn pending(&self) -> Vec<Pending> {
-        let queues = [self.process.as_ref().and_then(|of| of.pending.as_ref()), self.thread.as_ref().and_then(|of| of.pending.as_ref())];
-        let signals = queues.into_iter().flatten().flat_map(|queue| &queue.signals);
-        // si_signo, si_errno, si_code
-        let number = |info: &[u8], at: usize| Some(i32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-        signals.filter_map(|signal| Some(Pending { signo: number(&signal.siginfo, 0)?, code: number(&signal.siginfo, 8)? })).collect()
-    }
+/// For the process and for its first thread.
+fn pending(core: &Core) -> Vec<Pending> {
+    let queues = [core.tc.as_ref().and_then(|of| of.signals_s.as_ref()), core.thread_core.as_ref().and_then(|of| of.signals_p.as_ref())];
+    let signals = queues.into_iter().flatten().flat_map(|queue| &queue.signals);
+    // si_signo, si_errno, si_code
+    let number = |info: &[u8], at: usize| Some(i32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    signals.filter_map(|signal| Some(Pending { signo: number(&signal.siginfo, 0)?, code: number(&signal.siginfo, 8)? })).collect()
 }
 
 /// The signals in the images of a folder, by process.
@@ -136,14 +67,10 @@ impl Core {
 /// An image cannot be read.
 pub fn signals(dir: &Path) -> Result<BTreeMap<i32, Signals>, ImageError> {
     let mut all = BTreeMap::new();
-    let entries = fs::read_dir(dir).map_err(|source| ImageError::Io { path: dir.to_owned(), source })?;
-    for path in entries.flatten().map(|entry| entry.path()) {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let Some(pid) = name.strip_prefix("core-").and_then(|name| name.strip_suffix(".img")?.parse::<i32>().ok()) else { continue };
-        let core = Image::open(&path, Kind::Core)?.record::<Core>()?.unwrap_or_default();
-        if let Some(process) = &core.process {
-            let has_alarm = process.timers.as_ref().is_some_and(|timers| (timers.real.left_s, timers.real.left_us) != (0, 0));
-            all.insert(pid, Signals { pending: core.pending(), is_stopped: process.state == STOPPED, has_alarm });
+    for (pid, core) in Cores::read(dir)?.iter() {
+        if let Some(process) = &core.tc {
+            let has_alarm = process.timers.as_ref().is_some_and(|timers| (timers.real.vsec, timers.real.vusec) != (0, 0));
+            all.insert(pid, Signals { pending: pending(core), is_stopped: process.task_state == STOPPED, has_alarm });
         }
     }
     Ok(all)
@@ -157,59 +84,58 @@ pub(super) struct Interruption {
 }
 
 /// Whether the first thread of a process, of which this is the core record, begins with a function for a signal. Of other threads it is not looked for.
-pub(super) fn interruption(core: &[u8]) -> Option<Interruption> {
-    let core = Core::decode(core).ok()?;
-    let blocked = core.blocked();
-    let by_signal: BTreeMap<i32, &Handler> = core.handlers().collect();
-    let taken = core
-        .pending()
+pub(super) fn interruption(core: &Core) -> Option<Interruption> {
+    let blocked = blocked(core);
+    let by_signal: BTreeMap<i32, &Sa> = handlers(core).collect();
+    let taken = pending(core)
         .into_iter()
         .map(|pending| pending.signo)
         .filter(|signal| (1..=MAX).contains(signal) && blocked >> (signal - 1) & 1 == 0);
-    let functions: Vec<&Handler> =
-        taken.filter_map(|signal| by_signal.get(&signal).copied()).filter(|handler| !NO_FUNCTIONS.contains(&handler.function)).collect();
+    let functions: Vec<&Sa> =
+        taken.filter_map(|signal| by_signal.get(&signal).copied()).filter(|handler| !NO_FUNCTIONS.contains(&handler.sigaction)).collect();
     let restarts = functions.iter().all(|handler| handler.flags & libc::SA_RESTART as u64 != 0);
     (!functions.is_empty()).then_some(Interruption { restarts })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::file::Builder;
     use super::*;
+    use crate::images::cores;
+    use crate::images::messages::{Itimer, Siginfo, SignalQueue, TaskCore, TaskTimers, ThreadCore};
 
-    fn queue(signals: &[i32]) -> Option<Queue> {
+    fn queue(signals: &[i32]) -> Option<SignalQueue> {
         let info = |signal: i32| [signal, 0, -signal].into_iter().flat_map(i32::to_ne_bytes).chain([0; 116]).collect();
-        let signal = |signal: &i32| Signal { siginfo: info(*signal) };
-        Some(Queue { signals: signals.iter().map(signal).collect() })
+        let signal = |signal: &i32| Siginfo { siginfo: info(*signal) };
+        Some(SignalQueue { signals: signals.iter().map(signal).collect() })
     }
 
     /// SIGUSR1 has a function, SIGUSR2 one with SA_RESTART.
     fn core(shared: &[i32], own: &[i32], blocked: u64) -> Core {
         let handler = |signal: i32| match signal {
-            libc::SIGUSR1 => Handler { function: 0x4000, flags: 0 },
-            libc::SIGUSR2 => Handler { function: 0x4000, flags: libc::SA_RESTART as u64 },
-            _ => Handler { function: 0, flags: 0 },
+            libc::SIGUSR1 => Sa { sigaction: 0x4000, flags: 0, ..Sa::default() },
+            libc::SIGUSR2 => Sa { sigaction: 0x4000, flags: libc::SA_RESTART as u64, ..Sa::default() },
+            _ => Sa { sigaction: 0, flags: 0, ..Sa::default() },
         };
-        let handlers = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)).map(handler).collect();
-        let timers = Timers { real: Timer { left_s: 0, left_us: u64::from(shared.is_empty()) } };
-        let process = Process {
-            state: if shared.is_empty() { STOPPED } else { 1 },
+        let sigactions = (1..=MAX).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)).map(handler).collect();
+        let timers = TaskTimers { real: Itimer { vusec: u64::from(shared.is_empty()), ..Itimer::default() }, ..TaskTimers::default() };
+        let process = TaskCore {
+            task_state: if shared.is_empty() { STOPPED } else { 1 },
             timers: Some(timers),
-            blocked: Some(blocked),
-            pending: queue(shared),
-            handlers,
+            blk_sigset: blocked,
+            signals_s: queue(shared),
+            sigactions,
+            ..TaskCore::default()
         };
-        Core { process: Some(process), thread: Some(Thread { blocked: Some(blocked), pending: queue(own) }) }
+        let thread = ThreadCore { blk_sigset: Some(blocked), signals_p: queue(own), ..ThreadCore::default() };
+        Core { tc: Some(process), thread_core: Some(thread), ..Core::default() }
     }
 
     #[test]
     fn all_that_a_process_has_not_taken_is_found() {
         let dir = tempfile::tempdir().unwrap();
-        let of_thread = Core { process: None, ..core(&[], &[libc::SIGUSR1], 0) };
+        let of_thread = Core { tc: None, ..core(&[], &[libc::SIGUSR1], 0) };
         for (pid, core) in [(7, core(&[35, 35], &[libc::SIGTERM], 0)), (8, of_thread), (9, core(&[], &[], 0))] {
-            let mut image = Builder::new(Kind::Core);
-            image.add(&core);
-            image.write(&dir.path().join(format!("core-{pid}.img"))).unwrap();
+            cores::write(dir.path(), pid, core);
         }
         let wanted = [35, 35, libc::SIGTERM].map(|signo| Pending { signo, code: -signo });
         let wanted = [
@@ -221,7 +147,7 @@ mod tests {
 
     #[test]
     fn only_functions_of_signals_that_are_not_blocked_interrupt() {
-        let of = |shared: &[i32], blocked| interruption(&core(shared, &[], blocked).encode_to_vec());
+        let of = |shared: &[i32], blocked| interruption(&core(shared, &[], blocked));
         assert_eq!(of(&[libc::SIGUSR1, libc::SIGUSR2], 0), Some(Interruption { restarts: false }));
         assert_eq!(of(&[libc::SIGUSR2], 0), Some(Interruption { restarts: true }));
         assert_eq!(of(&[libc::SIGUSR1], 1 << (libc::SIGUSR1 - 1)), None);

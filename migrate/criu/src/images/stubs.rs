@@ -3,14 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::ImageError;
-use super::file::{Builder, Image, Kind};
-use super::messages::{File, KobjIds, Mm, OpenFile, PstreeItem};
-
-/// Regular files may also be programs, folders or mapped.
-const REGULAR: i32 = 1;
-/// The record of a Unix socket names its peer, so it cannot be taken out alone.
-const UNIX_SOCKET: i32 = 5;
+use super::file::{self, Image, Kind};
+use super::messages::{FdTypes, Fdinfo, Mm, TaskKobjIds};
+use super::{ImageError, Records, numbered};
 
 /// Prepares the images in the folder `dir` of those of the processes `stubs` that are there.
 ///
@@ -30,14 +25,11 @@ pub fn prepare(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
 /// from there, since what is mapped is in the images.
 fn lend_program(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
     let path = |pid: i32| dir.join(format!("mm-{pid}.img"));
-    let root: Option<PstreeItem> = Image::open(&dir.join("pstree.img"), Kind::Pstree)?.record()?;
-    let Some(root) = root else { return Ok(()) };
+    let Some(root) = Records::tree(dir)?.into_iter().next() else { return Ok(()) };
     let program = Image::open(&path(root.pid.cast_signed()), Kind::Mm)?.only::<Mm>()?.exe_file_id;
     for pid in stubs {
         let mm = Image::open(&path(*pid), Kind::Mm)?.only::<Mm>()?;
-        let mut image = Builder::new(Kind::Mm);
-        image.add(&Mm { exe_file_id: program, ..mm });
-        image.write(&path(*pid))?;
+        file::write(&path(*pid), Kind::Mm, &[Mm { exe_file_id: program, ..mm }])?;
     }
     Ok(())
 }
@@ -45,87 +37,53 @@ fn lend_program(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
 /// A stub may still have descriptors of its process, whose files exist only at home. CRIU needs an owner for each file in the images, so the files that only
 /// stubs had are taken out, too.
 fn close_files(dir: &Path, stubs: &[i32]) -> Result<(), ImageError> {
-    let (mut files, mut kept) = (Image::open(&dir.join("files.img"), Kind::Files)?, BTreeSet::new());
-    while let Some(file) = files.record::<File>()? {
-        kept.extend((file.kind == UNIX_SOCKET).then_some(file.id));
-    }
+    let mut files = Records::files(dir)?;
+    // The record of a Unix socket names its peer, so it cannot be taken out alone.
+    let kept: BTreeSet<u32> = files.iter().filter(|file| file.r#type() == FdTypes::Unixsk).map(|file| file.id).collect();
     let mut closed = BTreeSet::new();
     for pid in stubs {
-        let KobjIds { files_id, .. } = Image::open(&dir.join(format!("ids-{pid}.img")), Kind::Ids)?.only()?;
-        let path = dir.join(format!("fdinfo-{files_id}.img"));
-        // CRIU writes no empty image.
-        if !path.exists() {
-            continue;
-        }
-        let (mut image, mut left) = (Image::open(&path, Kind::Fdinfo)?, Builder::new(Kind::Fdinfo));
-        while let Some(record) = image.raw_record()? {
-            let record = record.to_vec();
-            let open = <OpenFile as prost::Message>::decode(record.as_slice()).map_err(|error| image.malformed(error.to_string()))?;
-            if kept.contains(&open.id) {
-                left.add_raw(&record);
-            } else {
-                closed.insert(open.id);
-            }
-        }
-        left.write(&path)?;
+        let TaskKobjIds { files_id, .. } = Image::open(&dir.join(format!("ids-{pid}.img")), Kind::Ids)?.only()?;
+        let mut descriptors = Records::<Fdinfo>::read_optional(dir.join(format!("fdinfo-{files_id}.img")), Kind::Fdinfo)?;
+        closed.extend(descriptors.edit().extract_if(.., |open| !kept.contains(&open.id)).map(|open| open.id));
+        descriptors.save()?;
     }
     if closed.is_empty() {
         return Ok(());
     }
-    let entries = std::fs::read_dir(dir).map_err(|source| ImageError::Io { path: dir.to_owned(), source })?;
-    for path in entries.flatten().map(|entry| entry.path()) {
-        if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("fdinfo-") && name.ends_with(".img")) {
-            let open = open_files(&path)?;
-            closed.retain(|id| !open.contains(id));
-        }
+    for (_, path) in numbered(dir, "fdinfo-")? {
+        let open = open_files(&path)?;
+        closed.retain(|id| !open.contains(id));
     }
-    let path = dir.join("files.img");
-    let (mut image, mut left) = (Image::open(&path, Kind::Files)?, Builder::new(Kind::Files));
-    while let Some(record) = image.raw_record()? {
-        let record = record.to_vec();
-        let file = <File as prost::Message>::decode(record.as_slice()).map_err(|error| image.malformed(error.to_string()))?;
-        if file.kind == REGULAR || !closed.contains(&file.id) {
-            left.add_raw(&record);
-        }
-    }
-    left.write(&path)
+    // Regular files may also be programs, directories or mapped.
+    files.edit().retain(|file| file.r#type() == FdTypes::Reg || !closed.contains(&file.id));
+    files.save()
 }
 
 /// By their numbers in `files.img`.
 fn open_files(path: &Path) -> Result<Vec<u32>, ImageError> {
-    let mut image = Image::open(path, Kind::Fdinfo)?;
-    let mut files = Vec::new();
-    while let Some(OpenFile { id, .. }) = image.record()? {
-        files.push(id);
-    }
-    Ok(files)
+    Ok(Image::open(path, Kind::Fdinfo)?.all::<Fdinfo>()?.iter().map(|open| open.id).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn write<M: prost::Message>(path: &Path, kind: Kind, records: &[M]) {
-        let mut image = Builder::new(kind);
-        records.iter().for_each(|record| image.add(record));
-        image.write(path).unwrap();
-    }
+    use crate::images::messages::{File, Pstree};
 
     /// Processes 7 to 9 with descriptor tables 70 to 90.
-    fn images(open: [&[u32]; 3], files: &[(i32, u32)]) -> tempfile::TempDir {
+    fn images(open: [&[u32]; 3], files: &[(FdTypes, u32)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: String| dir.path().join(name);
-        let root = PstreeItem { pid: 7, threads: vec![7], ..PstreeItem::default() };
-        write(&path("pstree.img".into()), Kind::Pstree, &[root]);
+        let root = Pstree { pid: 7, threads: vec![7], ..Pstree::default() };
+        file::write(&path("pstree.img".into()), Kind::Pstree, &[root]).unwrap();
         for (pid, open) in (7..10).zip(open) {
-            write(&path(format!("mm-{pid}.img")), Kind::Mm, &[Mm { exe_file_id: pid * 10, ..Mm::default() }]);
-            let ids = KobjIds { files_id: pid * 10, ..KobjIds::default() };
-            write(&path(format!("ids-{pid}.img")), Kind::Ids, &[ids]);
-            let open: Vec<OpenFile> = open.iter().map(|id| OpenFile { id: *id, fd: 3 }).collect();
-            write(&path(format!("fdinfo-{}.img", pid * 10)), Kind::Fdinfo, &open);
+            file::write(&path(format!("mm-{pid}.img")), Kind::Mm, &[Mm { exe_file_id: pid * 10, ..Mm::default() }]).unwrap();
+            let ids = TaskKobjIds { files_id: pid * 10, ..TaskKobjIds::default() };
+            file::write(&path(format!("ids-{pid}.img")), Kind::Ids, &[ids]).unwrap();
+            let open: Vec<Fdinfo> = open.iter().map(|id| Fdinfo { id: *id, fd: 3, ..Fdinfo::default() }).collect();
+            file::write(&path(format!("fdinfo-{}.img", pid * 10)), Kind::Fdinfo, &open).unwrap();
         }
-        let files: Vec<File> = files.iter().map(|(kind, id)| File { kind: *kind, id: *id, reg: None, pipe: None }).collect();
-        write(&path("files.img".into()), Kind::Files, &files);
+        let files: Vec<File> = files.iter().map(|(kind, id)| File { r#type: (*kind).into(), id: *id, ..File::default() }).collect();
+        file::write(&path("files.img".into()), Kind::Files, &files).unwrap();
         dir
     }
 
@@ -141,14 +99,13 @@ mod tests {
 
     #[test]
     fn what_only_stubs_have_open_is_taken_out_but_for_regular_files_and_unix_sockets() {
-        const PIPE: i32 = 2;
-        let files = [(PIPE, 1), (PIPE, 2), (PIPE, 3), (PIPE, 4), (REGULAR, 5), (PIPE, 6), (UNIX_SOCKET, 7)];
+        use FdTypes::{Pipe, Reg, Unixsk};
+        let files = [(Pipe, 1), (Pipe, 2), (Pipe, 3), (Pipe, 4), (Reg, 5), (Pipe, 6), (Unixsk, 7)];
         let dir = images([&[1, 2], &[2, 3, 4], &[4, 5, 7]], &files);
         prepare(dir.path(), &[8, 9]).unwrap();
         let open = [70, 80, 90].map(|table| open_files(&dir.path().join(format!("fdinfo-{table}.img"))).unwrap());
         assert_eq!(open, [vec![1, 2], vec![], vec![7]]);
-        let mut files = Image::open(&dir.path().join("files.img"), Kind::Files).unwrap();
-        let left: Vec<u32> = std::iter::from_fn(|| files.record::<File>().unwrap()).map(|file| file.id).collect();
+        let left: Vec<u32> = Records::files(dir.path()).unwrap().iter().map(|file| file.id).collect();
         assert_eq!(left, [1, 2, 5, 6, 7]);
     }
 }

@@ -1,30 +1,19 @@
 //! Files that may have grown since a dump. CRIU compares the sizes of open files when it opens them again, unless they are only appended to; but whoever runs on
 //! writes on.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
-
-use super::ImageError;
-use super::external::{REG, SIZE, fields};
-use super::file::{Builder, Image, Kind};
-use super::messages::{File, RegFile};
+use super::messages::RegFile;
+use super::{ImageError, Records};
 
 /// Those in the images of `dir`, without programs and what was only read.
 ///
 /// # Errors
 /// `files.img` cannot be read.
 pub fn written(dir: &Path) -> Result<Vec<RegFile>, ImageError> {
-    let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;
-    let mut found = Vec::new();
-    while let Some(file) = image.record::<File>()? {
-        found.extend(file.reg.filter(is_written));
-    }
-    Ok(found)
+    Ok(Records::files(dir)?.regular().filter(|file| is_written(file)).cloned().collect())
 }
 
 fn is_written(file: &RegFile) -> bool {
@@ -35,24 +24,10 @@ fn is_regular(file: &RegFile) -> bool {
     file.mode.is_none_or(|mode| mode & nix::libc::S_IFMT == nix::libc::S_IFREG)
 }
 
-/// `file_entry`, in part.
-#[derive(Clone, PartialEq, Message)]
-struct Entry {
-    #[prost(message, optional, tag = "3")]
-    reg: Option<Build>,
-}
-
-/// `reg_file_entry`, in part.
-#[derive(Clone, PartialEq, Message)]
-struct Build {
-    #[prost(uint32, repeated, packed = "false", tag = "11")]
-    id: Vec<u32>,
-}
-
 /// Data, not a program or library: of those another size means another version, and CRIU compares build IDs only of files with a size.
 /// Libraries need no execute permission.
-fn is_data(file: &RegFile, has_build_id: bool) -> bool {
-    is_written(file) || is_regular(file) && !has_build_id && file.mode.is_some_and(|mode| mode & 0o111 == 0)
+fn is_data(file: &RegFile) -> bool {
+    is_written(file) || is_regular(file) && file.build_id.is_empty() && file.mode.is_some_and(|mode| mode & 0o111 == 0)
 }
 
 /// Where a file of the images is.
@@ -67,17 +42,10 @@ pub fn path_of(file: &RegFile) -> PathBuf {
 /// # Errors
 /// `files.img` cannot be read or written, or is malformed.
 pub fn accept_growth(dir: &Path) -> Result<(), ImageError> {
-    let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;
-    let mut grown = BTreeSet::new();
-    while let Some(record) = image.raw_record()? {
-        let (Ok(file), Ok(entry)) = (File::decode(record), Entry::decode(record)) else {
-            return Err(image.malformed("a file entry is malformed".into()));
-        };
-        let has_build_id = entry.reg.is_some_and(|build| !build.id.is_empty());
-        let is_there = |file: &RegFile| std::fs::metadata(path_of(file)).is_ok_and(|now| file.size.is_some_and(|size| now.len() >= size));
-        grown.extend(file.reg.filter(|file| is_data(file, has_build_id)).filter(is_there).map(|file| file.id));
-    }
-    if grown.is_empty() { Ok(()) } else { rewrite(dir, dir, |file| grown.contains(&file.id).then_some(None)) }
+    let is_there = |file: &RegFile| std::fs::metadata(path_of(file)).is_ok_and(|now| file.size.is_some_and(|size| now.len() >= size));
+    let mut files = Records::files(dir)?;
+    files.edit_regular().filter(|file| is_data(file) && is_there(file)).for_each(|file| file.size = None);
+    files.save()
 }
 
 /// Writes `files.img` of `dir` to the folder `to`, with these files as large as `size_of` says.
@@ -85,7 +53,9 @@ pub fn accept_growth(dir: &Path) -> Result<(), ImageError> {
 /// # Errors
 /// It cannot be read or written, or is malformed.
 pub fn with_sizes(dir: &Path, to: &Path, size_of: impl Fn(&RegFile) -> Option<u64>) -> Result<(), ImageError> {
-    rewrite(dir, to, |file| size_of(file).filter(|_| is_written(file)).map(Some))
+    let mut files = Records::files(dir)?;
+    files.edit_regular().filter(|file| is_written(file)).for_each(|file| file.size = size_of(file).or(file.size));
+    files.save_in(to)
 }
 
 /// Writes `files.img` of `dir` to the folder `to`, so that CRIU opens the files that are written whatever their size.
@@ -93,67 +63,32 @@ pub fn with_sizes(dir: &Path, to: &Path, size_of: impl Fn(&RegFile) -> Option<u6
 /// # Errors
 /// It cannot be read or written, or is malformed.
 pub fn without_sizes(dir: &Path, to: &Path) -> Result<(), ImageError> {
-    rewrite(dir, to, |file| is_written(file).then_some(None))
-}
-
-/// `change` gives the new size of a file, `Some(None)` for any.
-fn rewrite(dir: &Path, to: &Path, change: impl Fn(&RegFile) -> Option<Option<u64>>) -> Result<(), ImageError> {
-    let mut image = Image::open(&dir.join("files.img"), Kind::Files)?;
-    let mut known = Image::open(&dir.join("files.img"), Kind::Files)?;
-    let mut builder = Builder::new(Kind::Files);
-    while let Some(file) = known.record::<File>()? {
-        let record = image.raw_record()?.unwrap_or_default();
-        match file.reg.and_then(|reg| change(&reg)) {
-            None => builder.add_raw(record),
-            Some(size) => match resized(record, size) {
-                Some(record) => builder.add_raw(&record),
-                None => return Err(image.malformed("a file entry is malformed".into())),
-            },
-        }
-    }
-    builder.write(&to.join("files.img"))
-}
-
-fn resized(record: &[u8], size: Option<u64>) -> Option<Vec<u8>> {
-    let mut new = Vec::with_capacity(record.len() + 8);
-    for field in fields(record)? {
-        if field.tag != REG || field.kind != WireType::LengthDelimited {
-            new.extend_from_slice(field.whole);
-            continue;
-        }
-        let mut file: Vec<u8> =
-            fields(field.payload)?.iter().filter(|field| field.tag != SIZE).flat_map(|field| field.whole).copied().collect();
-        if let Some(bytes) = size {
-            encode_key(SIZE, WireType::Varint, &mut file);
-            encode_varint(bytes, &mut file);
-        }
-        encode_key(REG, WireType::LengthDelimited, &mut new);
-        encode_varint(file.len() as u64, &mut new);
-        new.extend_from_slice(&file);
-    }
-    Some(new)
+    let mut files = Records::files(dir)?;
+    files.edit_regular().filter(|file| is_written(file)).for_each(|file| file.size = None);
+    files.save_in(to)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::images::file::{self, Kind};
+    use crate::images::records::regular_entry;
+
+    fn regular(id: u32, name: impl Into<Vec<u8>>, flags: u32, mode: u32) -> RegFile {
+        RegFile { id, flags, pos: 4, name: name.into(), size: Some(100), mode: Some(mode), ..RegFile::default() }
+    }
 
     #[test]
     fn only_files_that_are_written_may_have_grown() {
         let (dir, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let mut builder = Builder::new(Kind::Files);
-        for (id, name, flags) in [(1, "usr/bin/x", 0), (2, "home/log", 0o2001), (3, "home/data", 2)] {
-            let reg = RegFile { id, flags, pos: 4, name: name.into(), size: Some(100), mode: Some(0o100644) };
-            builder.add(&File { kind: 1, id, reg: Some(reg), pipe: None });
-        }
-        builder.write(&dir.path().join("files.img")).unwrap();
+        let files = [(1, "usr/bin/x", 0), (2, "home/log", 0o2001), (3, "home/data", 2)];
+        let files = files.map(|(id, name, flags)| regular_entry(regular(id, name, flags, 0o100644)));
+        file::write(&dir.path().join("files.img"), Kind::Files, &files).unwrap();
         let names: Vec<Vec<u8>> = written(dir.path()).unwrap().into_iter().map(|file| file.name).collect();
         assert_eq!(names, [&b"home/log"[..], b"home/data"]);
         with_sizes(dir.path(), to.path(), |file| (file.id == 2).then_some(300)).unwrap();
-        let mut image = Image::open(&to.path().join("files.img"), Kind::Files).unwrap();
-        let all = std::iter::from_fn(|| image.record::<File>().unwrap()).map(|file| file.reg.unwrap());
         assert_eq!(
-            all.map(|file| (file.size, file.mode, file.pos)).collect::<Vec<_>>(),
+            Records::files(to.path()).unwrap().regular().map(|file| (file.size, file.mode, file.pos)).collect::<Vec<_>>(),
             [100, 300, 100].map(|size| (Some(size), Some(0o100644), 4))
         );
     }
@@ -166,25 +101,17 @@ mod tests {
             std::fs::write(&path, vec![0; bytes]).unwrap();
             path.strip_prefix("/").unwrap().as_os_str().as_bytes().to_vec()
         };
-        let mut builder = Builder::new(Kind::Files);
-        for (id, name, flags, mode) in [
-            (1, make("log", 300), 0o2002, 0o100644),
-            (2, make("read", 100), 0, 0o100644),
-            (3, make("cut", 99), 2, 0o100644),
-            (4, make("program", 300), 0, 0o100755),
-            (5, b"file[1d:2a]".to_vec(), 2, 0o100644),
-        ] {
-            let reg = RegFile { id, flags, pos: 4, name, size: Some(100), mode: Some(mode) };
-            builder.add(&File { kind: 1, id, reg: Some(reg), pipe: None });
-        }
-        // Messages that follow each other are merged.
-        let reg = RegFile { id: 6, flags: 0, pos: 0, name: make("library", 100), size: Some(100), mode: Some(0o100644) };
-        let library = File { kind: 1, id: 6, reg: Some(reg), pipe: None };
-        builder.add_raw(&[library.encode_to_vec(), Entry { reg: Some(Build { id: vec![1, 2] }) }.encode_to_vec()].concat());
-        builder.write(&dir.path().join("files.img")).unwrap();
+        let files = [
+            regular(1, make("log", 300), 0o2002, 0o100644),
+            regular(2, make("read", 100), 0, 0o100644),
+            regular(3, make("cut", 99), 2, 0o100644),
+            regular(4, make("program", 300), 0, 0o100755),
+            regular(5, "file[1d:2a]", 2, 0o100644),
+            RegFile { build_id: vec![1, 2], ..regular(6, make("library", 100), 0, 0o100644) },
+        ];
+        file::write(&dir.path().join("files.img"), Kind::Files, &files.map(regular_entry)).unwrap();
         accept_growth(dir.path()).unwrap();
-        let mut image = Image::open(&dir.path().join("files.img"), Kind::Files).unwrap();
-        let sizes: Vec<_> = std::iter::from_fn(|| image.record::<File>().unwrap()).map(|file| file.reg.unwrap().size).collect();
+        let sizes: Vec<_> = Records::files(dir.path()).unwrap().regular().map(|file| file.size).collect();
         assert_eq!(sizes, [None, None, Some(100), Some(100), Some(100), Some(100)]);
     }
 }

@@ -4,6 +4,7 @@
 
 mod bed;
 mod dump;
+mod images;
 mod lazy;
 mod premem;
 

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use mosix_criu::images::messages::{EventpollFile, EventpollTfd};
 use mosix_files::protocol::Lock;
 use mosix_protocol::local::MoveError;
 use mosix_sys::{fd_table, procfs, sys};
@@ -20,8 +21,7 @@ use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
 use super::calls::{Thread, syscall};
 use crate::files::{Key, Opened, epoll_sets};
-use crate::images::messages::{Epoll, EpollEntry};
-use crate::images::{Process, Tree};
+use crate::images::{Process, Tree, is_polled_ring};
 
 /// Descriptors in one message; the kernel's limit is 253.
 const BATCH: usize = 250;
@@ -49,18 +49,16 @@ impl Table {
         let own: BTreeSet<i32> = procfs::fds(pid)?.into_iter().collect();
         let mut missing = Key::used_by(process, tree);
         for descriptor in &process.descriptors {
-            let key = Key::File(descriptor.file);
+            let (key, fd) = (Key::File(descriptor.id), descriptor.fd.cast_signed());
             missing.insert(key);
-            if !tree.file(descriptor.file)?.is_polled_ring()
-                && sys::is_same_description((shim, files.get(key)?.as_raw_fd()), (pid, descriptor.fd))
-            {
-                self.kept.insert(descriptor.fd);
-                self.sources.insert(key, descriptor.fd);
+            if !is_polled_ring(tree.file(descriptor.id)?) && sys::is_same_description((shim, files.get(key)?.as_raw_fd()), (pid, fd)) {
+                self.kept.insert(fd);
+                self.sources.insert(key, fd);
             }
         }
         let missing: Vec<Key> = missing.into_iter().filter(|key| !self.sources.contains_key(key)).collect();
         self.expect_locks_survive(pid, &own, &missing, files)?;
-        let targets: BTreeSet<i32> = process.descriptors.iter().map(|descriptor| descriptor.fd).collect();
+        let targets: BTreeSet<i32> = process.descriptors.iter().map(|descriptor| descriptor.fd.cast_signed()).collect();
         let limit = self.raise_limit(stub, &own)?;
         ensure!(targets.last().is_none_or(|last| (*last as u64) < limit), "it has a descriptor above its limit");
         let is_ring = |key: &Key| matches!(key, Key::File(id) if tree.file(*id).is_ok_and(|file| file.uring.is_some()));
@@ -68,7 +66,7 @@ impl Table {
         let mut received = pass(stub, &others.iter().map(|key| Ok(files.get(*key)?.as_raw_fd())).collect::<Result<Vec<_>>>()?)?;
         for ring in &rings {
             received.push(match ring {
-                Key::File(id) if tree.file(*id)?.is_polled_ring() => {
+                Key::File(id) if is_polled_ring(tree.file(*id)?) => {
                     create_polled_ring(stub).context("the stub cannot create its io_uring")?
                 }
                 _ => pass_ring(stub, process, files.get(*ring)?).context("the stub cannot take its io_uring")?,
@@ -125,12 +123,12 @@ impl Table {
     /// Makes the table that of the process.
     pub(super) fn install(&self, stub: &mut Thread, tree: &Tree, process: &Process) -> Result<()> {
         for descriptor in &process.descriptors {
-            if !self.kept.contains(&descriptor.fd) {
-                stub.queue(syscall!(SYS_dup3, self.fd(Key::File(descriptor.file))?, descriptor.fd, 0))?;
+            if !self.kept.contains(&descriptor.fd.cast_signed()) {
+                stub.queue(syscall!(SYS_dup3, self.fd(Key::File(descriptor.id))?, descriptor.fd, 0))?;
             }
             stub.queue(syscall!(SYS_fcntl, descriptor.fd, libc::F_SETFD, descriptor.flags))?;
         }
-        close_all_but(stub, &process.descriptors.iter().map(|descriptor| descriptor.fd).collect())?;
+        close_all_but(stub, &process.descriptors.iter().map(|descriptor| descriptor.fd.cast_signed()).collect())?;
         epoll_sets(tree, process).into_iter().try_for_each(|(fd, set)| fill_epoll(stub, fd, set))?;
         stub.flush()
     }
@@ -175,7 +173,7 @@ fn pass(stub: &mut Thread, ours: &[i32]) -> Result<Vec<i32>> {
 
 /// A Unix socket carries no io_uring. So the stub takes it by pidfd_getfd(2) from a process of its user, which Yama can forbid.
 fn pass_ring(stub: &mut Thread, process: &Process, ring: &File) -> Result<i32> {
-    let (user, mut command) = (&process.leader.thread.credentials, Command::new("/bin/cat"));
+    let (user, mut command) = (&process.leader.credentials, Command::new("/bin/cat"));
     command.env_clear().current_dir("/").uid(user.fsuid).gid(user.fsgid);
     // It waits for its input, and so ends with this process.
     let mut lender = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(ring.try_clone()?).spawn()?;
@@ -201,19 +199,19 @@ fn create_polled_ring(stub: &mut Thread) -> Result<i32> {
 }
 
 /// The process must do this itself: a signalfd in a set reports the signals of the process that has added it.
-fn fill_epoll(stub: &mut Thread, epoll: i32, set: &Epoll) -> Result<()> {
-    let add = |stub: &mut Thread, entry: &EpollEntry, more: i32| {
+fn fill_epoll(stub: &mut Thread, epoll: i32, set: &EventpollFile) -> Result<()> {
+    let add = |stub: &mut Thread, entry: &EventpollTfd, more: i32| {
         let event = stub.buffer(&[&(entry.events | more.cast_unsigned()).to_ne_bytes()[..], &entry.data.to_ne_bytes()].concat());
-        stub.queue(syscall!(SYS_epoll_ctl, epoll, libc::EPOLL_CTL_ADD, entry.fd, event))
+        stub.queue(syscall!(SYS_epoll_ctl, epoll, libc::EPOLL_CTL_ADD, entry.tfd, event))
     };
     // Only firing disarms a one-shot entry completely, so that is tried while the set has no other.
-    let has_fired = |entry: &&EpollEntry| entry.events.cast_signed() & (libc::EPOLLONESHOT | libc::EPOLLHUP) == libc::EPOLLONESHOT;
-    let (fired, mut armed): (Vec<_>, Vec<_>) = set.entries.iter().partition(has_fired);
+    let has_fired = |entry: &&EventpollTfd| entry.events.cast_signed() & (libc::EPOLLONESHOT | libc::EPOLLHUP) == libc::EPOLLONESHOT;
+    let (fired, mut armed): (Vec<_>, Vec<_>) = set.tfd.iter().partition(has_fired);
     for entry in fired {
         add(stub, entry, libc::EPOLLIN | libc::EPOLLOUT)?;
         let event = stub.words(&[0; 2]);
         if stub.call(syscall!(SYS_epoll_wait, epoll, event, 1, 0))? == 0 {
-            stub.queue(syscall!(SYS_epoll_ctl, epoll, libc::EPOLL_CTL_DEL, entry.fd, 0))?;
+            stub.queue(syscall!(SYS_epoll_ctl, epoll, libc::EPOLL_CTL_DEL, entry.tfd, 0))?;
             armed.push(entry);
         }
     }

@@ -147,8 +147,8 @@ fn hold<'a>(tree: &'a Tree, lender: &mut Lender<'_>, sites: &mut Vec<Site<'a>>, 
     tree.processes.iter().try_for_each(|process| check::stub(tree, process))?;
     tree.processes.iter().try_for_each(|process| reap_old_zombies(lender, process.pid))?;
     for (item, task) in tree.zombies.iter().filter(|(item, _)| tree.process(item.ppid.cast_signed()).is_some()) {
-        let [pid, parent, group, session, status] = [item.pid, item.ppid, item.pgid, item.sid, task.exit_status].map(u32::cast_signed);
-        let identity = Identity { group, session, comm: task.name.clone(), command_line: Vec::new() };
+        let [pid, parent, group, session, status] = [item.pid, item.ppid, item.pgid, item.sid, task.exit_code].map(u32::cast_signed);
+        let identity = Identity { group, session, comm: task.comm.clone(), command_line: Vec::new() };
         let born = lender.bear(Birth { pid, parent, identity, relatives: vec![parent], on_event: Box::new(|_| ()) });
         born.with_context(|| MoveError::transient(format!("cannot recreate its zombie child {pid}")))?;
         let killed = End::Signaled { signal: libc::WTERMSIG(status), core: false };
@@ -215,8 +215,8 @@ impl Site<'_> {
         signals::arm_timers(&mut self.leader, process)?;
         self.leader.call(syscall!(SYS_munmap, RESERVED.start, RESERVED.end - RESERVED.start))?;
         for (thread, core) in self.threads().zip(process.cores()) {
-            registers::set_general(thread.tid(), &core.cpu.registers)?;
-            sys::set_blocked(thread.tid(), if thread.tid() == pid { core.task.blocked } else { core.thread.blocked })?;
+            registers::set_general(thread.tid(), &core.cpu.gpregs)?;
+            sys::set_blocked(thread.tid(), if thread.tid() == pid { core.task.blk_sigset } else { core.thread.blk_sigset() })?;
         }
         // SIGSTOP is the only signal that a held stub takes.
         if must_stop || !self.leader.tracee.kept.is_empty() {

@@ -5,10 +5,8 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
 use libc::user_regs_struct;
+use mosix_criu::images::messages::{UserX86Fpregs, UserX86Regs};
 use mosix_sys::sys;
-use prost::encoding::{decode_key, decode_varint};
-
-use crate::images::messages::Fpu;
 
 /// Register sets, from elf.h.
 const NT_PRFPREG: usize = 2;
@@ -22,33 +20,26 @@ const PROTECTION_KEYS: u64 = 1 << 9;
 /// AVX, and the three of AVX-512.
 const COMPONENTS: [u32; 4] = [2, 5, 6, 7];
 
-/// `user_x86_regs_entry` has the fields in the kernel's order.
-pub(super) fn general(mut message: &[u8]) -> Result<user_regs_struct> {
-    let mut all = [0; 27];
-    while !message.is_empty() {
-        let ((tag, _), value) = (decode_key(&mut message)?, decode_varint(&mut message)?);
-        if let Some(register) = all.get_mut(tag as usize - 1) {
-            *register = value;
-        }
-    }
-    let [r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rest @ ..] = all;
-    let [rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs] = rest;
+fn general(saved: &UserX86Regs) -> user_regs_struct {
+    let UserX86Regs { r15, r14, r13, r12, r11, r10, r9, r8, cs, ss, fs_base, gs_base, ds, es, fs, gs, .. } = *saved;
+    let UserX86Regs { bp: rbp, bx: rbx, ax: rax, cx: rcx, dx: rdx, si: rsi, di: rdi, .. } = *saved;
+    let UserX86Regs { orig_ax: orig_rax, ip: rip, flags: eflags, sp: rsp, .. } = *saved;
     #[rustfmt::skip]
     let registers = user_regs_struct {
         r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs,
     };
-    Ok(registers)
+    registers
 }
 
 /// Sets the general registers of a thread whose memory and descriptors are complete. CRIU has rewound the system call in which it was stopped.
-pub(super) fn set_general(tid: i32, message: &[u8]) -> Result<()> {
-    let saved = general(message)?;
+pub(super) fn set_general(tid: i32, saved: &UserX86Regs) -> Result<()> {
+    let saved = general(saved);
     let rewound = user_regs_struct { orig_rax: u64::MAX, ..saved };
     Ok(sys::set_registers(tid, if saved.orig_rax == u64::MAX { rewound } else { mosix_sys::waits::interruptible(tid, rewound) })?)
 }
 
 /// Sets the floating-point and vector registers, which injected calls do not change.
-pub(super) fn set_fpu(tid: i32, fpu: &Fpu) -> Result<()> {
+pub(super) fn set_fpu(tid: i32, fpu: &UserX86Fpregs) -> Result<()> {
     // A virtual machine traps CPUID.
     static OFFSETS: LazyLock<[usize; 4]> = LazyLock::new(|| COMPONENTS.map(|component| __cpuid_count(0xd, component).ebx as usize));
     let mut area = vec![0; MAX_AREA_BYTES];
@@ -62,14 +53,14 @@ pub(super) fn set_fpu(tid: i32, fpu: &Fpu) -> Result<()> {
     let narrow = |words: &[u32]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>();
     let wide = |words: &[u64]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>();
     // The layout of FXSAVE.
-    put(0, &[fpu.control, fpu.status, fpu.tags, fpu.opcode].map(|word| (word as u16).to_ne_bytes()).concat())?;
-    put(8, &[wide(&[fpu.instruction, fpu.operand]), narrow(&[fpu.mxcsr])].concat())?;
-    put(32, &[narrow(&fpu.x87), narrow(&fpu.xmm)].concat())?;
+    put(0, &[fpu.cwd, fpu.swd, fpu.twd, fpu.fop].map(|word| (word as u16).to_ne_bytes()).concat())?;
+    put(8, &[wide(&[fpu.rip, fpu.rdp]), narrow(&[fpu.mxcsr])].concat())?;
+    put(32, &[narrow(&fpu.st_space), narrow(&fpu.xmm_space)].concat())?;
     if let Some(before) = before {
-        let (xsave, mut in_use) = (&fpu.xsave, before & PROTECTION_KEYS | X87_AND_SSE);
-        let contents = [narrow(&xsave.ymm_upper), wide(&xsave.opmask), wide(&xsave.zmm_upper), wide(&xsave.zmm_high)];
+        let (xsave, mut in_use) = (fpu.xsave.clone().unwrap_or_default(), before & PROTECTION_KEYS | X87_AND_SSE);
+        let contents = [narrow(&xsave.ymmh_space), wide(&xsave.opmask_reg), wide(&xsave.zmm_upper), wide(&xsave.hi16_zmm)];
         for ((component, offset), bytes) in COMPONENTS.into_iter().zip(*OFFSETS).zip(contents) {
-            if xsave.in_use >> component & 1 == 1 && bytes.iter().any(|byte| *byte != 0) {
+            if xsave.xstate_bv >> component & 1 == 1 && bytes.iter().any(|byte| *byte != 0) {
                 put(offset, &bytes)?;
                 in_use |= 1 << component;
             }

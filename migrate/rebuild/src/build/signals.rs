@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_criu::images::messages::Sa;
 use mosix_protocol::clock::{Lead, read_ns};
 use mosix_sys::procfs;
 use mosix_sys::sys::SigInfo;
 use nix::time::ClockId;
 
 use super::calls::{Thread, syscall};
-use crate::images::Process;
-use crate::images::messages::{Action, Core};
+use crate::images::{Core, Process};
 
 const MASK_BYTES: u64 = 8;
 const INFO_BYTES: usize = size_of::<SigInfo>();
@@ -28,14 +28,14 @@ pub(super) fn reset_action(leader: &mut Thread, signal: i32) -> Result<()> {
 pub(super) fn set_actions(leader: &mut Thread, process: &Process) -> Result<()> {
     let status = procfs::leader_text(process.pid, "status")?;
     let not_default = procfs::hex(&status, "SigIgn").unwrap_or(!0) | procfs::hex(&status, "SigCgt").unwrap_or(!0);
-    let all = (1..=64).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)).zip(&process.leader.task.actions);
+    let words = |action: &Sa| [action.sigaction, action.flags, action.restorer, action.mask];
+    let all =
+        (1..=64).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)).zip(process.leader.task.sigactions.iter().map(words));
     // Setting an action that ignores a signal discards it, even if it is blocked.
-    let mut changed: Vec<_> =
-        all.filter(|(signal, action)| **action != Action::default() || not_default >> (signal - 1) & 1 == 1).collect();
+    let mut changed: Vec<_> = all.filter(|(signal, action)| *action != [0; 4] || not_default >> (signal - 1) & 1 == 1).collect();
     changed.sort_by_key(|(signal, _)| *signal == libc::SIGTRAP);
     for (signal, action) in changed {
-        let call =
-            syscall!(SYS_rt_sigaction, signal, leader.words(&[action.handler, action.flags, action.restorer, action.mask]), 0, MASK_BYTES);
+        let call = syscall!(SYS_rt_sigaction, signal, leader.words(&action), 0, MASK_BYTES);
         if signal == libc::SIGTRAP { leader.call(call).map(drop) } else { leader.queue(call) }?;
     }
     leader.flush()
@@ -47,8 +47,8 @@ fn number_of(info: &[u8]) -> i32 {
 
 /// A thread can send itself any `siginfo_t`. As for any sender, a signal beyond `RLIMIT_SIGPENDING` is lost.
 pub(super) fn queue_for_thread(thread: &mut Thread, pid: i32, core: &Core) -> Result<()> {
-    for signal in &core.thread.pending.all {
-        let call = syscall!(SYS_rt_tgsigqueueinfo, pid, thread.tid(), number_of(&signal.info), thread.buffer(&signal.info));
+    for signal in core.thread.signals_p.iter().flat_map(|queue| &queue.signals) {
+        let call = syscall!(SYS_rt_tgsigqueueinfo, pid, thread.tid(), number_of(&signal.siginfo), thread.buffer(&signal.siginfo));
         let _ = thread.try_call(call)?;
     }
     Ok(())
@@ -58,7 +58,8 @@ pub(super) fn queue_for_thread(thread: &mut Thread, pid: i32, core: &Core) -> Re
 /// needs a SIGSTOP.
 pub(super) fn queue_for_process(leader: &mut Thread, process: &Process, later: &[SigInfo], is_stub_stopped: bool) -> Result<bool> {
     let mut must_stop = process.is_stopped() && !is_stub_stopped;
-    let mut all: Vec<Vec<u8>> = process.leader.task.pending.all.iter().map(|signal| signal.info.clone()).collect();
+    let mut all: Vec<Vec<u8>> =
+        process.leader.task.signals_s.iter().flat_map(|queue| &queue.signals).map(|signal| signal.siginfo.clone()).collect();
     let continued = (is_stub_stopped && !process.is_stopped()).then(|| SigInfo::queued(libc::SIGCONT, 0));
     all.extend(continued.iter().chain(later).map(|info| info.to_bytes().to_vec()));
     if must_stop || !all.is_empty() {
@@ -91,38 +92,36 @@ fn take_pending(leader: &mut Thread) -> Result<Vec<Vec<u8>>> {
 
 /// Creates the POSIX timers, unarmed.
 pub(super) fn create_timers(leader: &mut Thread, process: &Process) -> Result<()> {
-    let timers = &process.leader.task.timers.posix;
-    if timers.is_empty() {
-        return Ok(());
-    }
+    let Some(timers) = process.leader.task.timers.as_ref().filter(|timers| !timers.posix.is_empty()) else { return Ok(()) };
     leader.call(syscall!(SYS_prctl, PR_TIMER_CREATE_RESTORE_IDS, 1)).context("it has POSIX timers, which need Linux 6.15 at home")?;
-    for timer in timers {
+    for timer in &timers.posix {
+        let thread = timer.notify_thread_id().cast_unsigned().into();
         let event =
-            leader.words(&[timer.value, u64::from(timer.signal) | u64::from(timer.notify) << 32, timer.thread.into(), 0, 0, 0, 0, 0]);
-        let id = leader.words(&[timer.id.into()]);
-        leader.queue(syscall!(SYS_timer_create, timer.clock, event, id))?;
+            leader.words(&[timer.sival_ptr, u64::from(timer.si_signo) | u64::from(timer.it_sigev_notify) << 32, thread, 0, 0, 0, 0, 0]);
+        let id = leader.words(&[timer.it_id.into()]);
+        leader.queue(syscall!(SYS_timer_create, timer.clock_id, event, id))?;
     }
     let created = leader.flush();
     leader.call(syscall!(SYS_prctl, PR_TIMER_CREATE_RESTORE_IDS, 0)).and(created)
 }
 
 pub(super) fn arm_timers(leader: &mut Thread, process: &Process) -> Result<()> {
-    let timers = &process.leader.task.timers;
+    let Some(timers) = &process.leader.task.timers else { return Ok(()) };
     let now_ns = read_ns(ClockId::CLOCK_MONOTONIC) + Lead::at_home(process.pid)?.offsets().monotonic_ns;
-    let downtime = Duration::from_nanos(now_ns.cast_unsigned().saturating_sub(timers.dumped_ns));
+    let downtime = Duration::from_nanos(now_ns.cast_unsigned().saturating_sub(timers.mosix_clock()));
     for timer in &timers.posix {
-        let clock = timer.clock.cast_signed();
+        let clock = timer.clock_id.cast_signed();
         let is_cpu_time = clock < 0 || [libc::CLOCK_PROCESS_CPUTIME_ID, libc::CLOCK_THREAD_CPUTIME_ID].contains(&clock);
-        let left = remaining(Duration::new(timer.left_s, timer.left_ns as u32), Duration::ZERO, (!is_cpu_time).then_some(downtime));
-        let value = leader.words(&[timer.interval_s, timer.interval_ns, left.as_secs(), left.subsec_nanos().into()]);
-        leader.call(syscall!(SYS_timer_settime, timer.id, 0, value, 0))?;
+        let left = remaining(Duration::new(timer.vsec, timer.vnsec as u32), Duration::ZERO, (!is_cpu_time).then_some(downtime));
+        let value = leader.words(&[timer.isec, timer.insec, left.as_secs(), left.subsec_nanos().into()]);
+        leader.call(syscall!(SYS_timer_settime, timer.it_id, 0, value, 0))?;
     }
     let time = |s, us| Duration::from_secs(s) + Duration::from_micros(us);
-    for (which, timer) in [(libc::ITIMER_REAL, &timers.real), (libc::ITIMER_VIRTUAL, &timers.user), (libc::ITIMER_PROF, &timers.profile)] {
+    for (which, timer) in [(libc::ITIMER_REAL, &timers.real), (libc::ITIMER_VIRTUAL, &timers.virt), (libc::ITIMER_PROF, &timers.prof)] {
         let passed = (which == libc::ITIMER_REAL).then_some(downtime);
-        let left = remaining(time(timer.left_s, timer.left_us), time(timer.interval_s, timer.interval_us), passed);
+        let left = remaining(time(timer.vsec, timer.vusec), time(timer.isec, timer.iusec), passed);
         if !left.is_zero() {
-            let value = leader.words(&[timer.interval_s, timer.interval_us, left.as_secs(), left.subsec_micros().into()]);
+            let value = leader.words(&[timer.isec, timer.iusec, left.as_secs(), left.subsec_micros().into()]);
             leader.call(syscall!(SYS_setitimer, which, value, 0))?;
         }
     }

@@ -12,7 +12,6 @@ use mosix_sys::procfs;
 use object::{Object, ObjectSymbol};
 
 use super::calls::{RESERVED, Thread, syscall};
-use super::registers;
 use crate::images::{Process, status};
 
 /// These first bytes have the symbol table, and no code. On another kernel, CRIU changes only the code: it jumps to that kernel's vDSO.
@@ -48,7 +47,7 @@ impl Vdso {
         File::open("/proc/self/mem")?.read_exact_at(&mut own, find(std::process::id().cast_signed())?.1.start)?;
         let has_symbols = own.len() == theirs.len() && own.get(..SYMBOL_BYTES) == theirs.get(..SYMBOL_BYTES);
         for core in process.cores().filter(|_| own != theirs) {
-            let is_inside = (vma.start..vma.end).contains(&registers::general(&core.cpu.registers)?.rip);
+            let is_inside = (vma.start..vma.end).contains(&core.cpu.gpregs.ip);
             ensure!(!is_inside, MoveError::transient("it was stopped inside the vDSO"));
         }
         let data_bytes = code.start - now.start;

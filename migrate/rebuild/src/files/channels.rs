@@ -6,12 +6,13 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
+use mosix_criu::images::messages;
 use mosix_protocol::agent::Carried;
 use mosix_sys::fd_table;
 use mosix_sys::sys::is_same_description;
 
 use super::{Key, Opened, flags_of, link_to, of_stubs, reopen, seek, sockets};
-use crate::images::{Tree, messages};
+use crate::images::Tree;
 
 /// The device number of `/dev/tty`.
 const CONTROLLING_TERMINAL: u64 = libc::makedev(5, 0);
@@ -53,32 +54,33 @@ impl Channels {
         let id = file.id;
         if let Some(placed) = carried.served.iter().find(|placed| (placed.pid, placed.fd) == at) {
             let wanted = tree.regular(id)?;
+            let flags = wanted.flags.cast_signed();
             match self.served.get(&placed.file).context("home has closed one of its files")? {
-                Served::Stream(pipe) => opened.add(id, like(tree, pipe, wanted.flags, opened)?),
+                Served::Stream(pipe) => opened.add(id, like(tree, pipe, flags, opened)?),
                 Served::Shared(own) | Served::Cached(own) if placed.anew => {
-                    let is_allowed = [wanted.flags & libc::O_ACCMODE, libc::O_RDWR].contains(&(flags_of(own) & libc::O_ACCMODE));
+                    let is_allowed = [flags & libc::O_ACCMODE, libc::O_RDWR].contains(&(flags_of(own) & libc::O_ACCMODE));
                     ensure!(is_allowed && !placed.locks, "it has opened a shared or locked file a second time");
-                    opened.add(id, seek(reopen(own, wanted.flags)?, wanted.position)?);
+                    opened.add(id, seek(reopen(own, flags)?, wanted.pos)?);
                 }
                 Served::Shared(own) => opened.add(id, own.try_clone()?),
                 Served::Cached(own) => opened.add_behind(id, own.try_clone()?, wanted),
             }
         } else if let Some(pipe) = &file.pipe {
-            let key = format!("pipe:[{}]", pipe.inode);
+            let (key, flags) = (format!("pipe:[{}]", pipe.pipe_id), pipe.flags.cast_signed());
             let mut ends = self.pipes.iter().filter(|(other, _)| *other == key);
             let Some((_, own)) = ends.next() else { return Ok(false) };
-            let is_one_way = ends.next().is_none() && (flags_of(own) ^ pipe.flags) & libc::O_ACCMODE == 0;
+            let is_one_way = ends.next().is_none() && (flags_of(own) ^ flags) & libc::O_ACCMODE == 0;
             ensure!(is_one_way, "it has both ends of a pipe to a process that has moved separately");
-            opened.add(id, like(tree, own, pipe.flags, opened)?);
-        } else if let Some(socket) = &file.unix {
-            let Some((channel, _)) = carried.sockets.iter().find(|(_, inode)| *inode == socket.inode) else { return Ok(false) };
+            opened.add(id, like(tree, own, flags, opened)?);
+        } else if let Some(socket) = &file.usk {
+            let Some((channel, _)) = carried.sockets.iter().find(|(_, inode)| *inode == socket.ino) else { return Ok(false) };
             opened.add(id, self.sockets.remove(channel).context("it has a Unix socket that is broken, or for named datagrams")?);
-            let (flags, options) = (socket.flags, socket.options.clone());
+            let (flags, options) = (socket.flags.cast_signed(), socket.opts.clone());
             opened.at_commit(id, move |socket| sockets::update_unix(socket, flags, &options));
-        } else if let Some(terminal) = &file.terminal {
-            let is_home = |own: u64| tree.terminals.iter().all(|info| [own, CONTROLLING_TERMINAL].contains(&info.device.into()));
+        } else if let Some(terminal) = &file.tty {
+            let is_home = |own: u64| tree.terminals.iter().all(|info| [own, CONTROLLING_TERMINAL].contains(&info.rdev.into()));
             let (own, _) = self.terminal.as_ref().filter(|(_, device)| is_home(*device)).context("it has a pseudo-terminal of its own")?;
-            opened.add(id, like(tree, own, terminal.flags, opened)?);
+            opened.add(id, like(tree, own, terminal.flags.cast_signed(), opened)?);
         } else {
             return Ok(false);
         }

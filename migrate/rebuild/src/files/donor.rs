@@ -54,11 +54,11 @@ fn shared_memory(tree: &Tree) -> Vec<Vma> {
 }
 
 fn take(tree: &Tree, donor: &Donor<'_>, root: &Process, opened: &mut Opened) -> Result<()> {
-    let user = &root.leader.thread.credentials;
+    let user = &root.leader.credentials;
     for (fd, id) in (0..).zip(donor.files) {
         let (file, entry) = (sys::fd_of(donor.pid, fd)?, tree.file(*id)?);
         // Only its owner can open a pipe through /dev/fd, and routing rules can depend on that of a socket.
-        if entry.pipe.is_some() || entry.inet.is_some() || entry.unix.is_some() {
+        if entry.pipe.is_some() || entry.isk.is_some() || entry.usk.is_some() {
             std::os::unix::fs::fchown(&file, Some(user.fsuid), Some(user.fsgid))?;
         }
         opened.add(*id, file);

@@ -21,7 +21,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 pub use channels::{Channels, Served};
 use mosix_criu::Criu;
-use mosix_criu::images::messages::Vma;
+use mosix_criu::images::messages::{self, EventpollFile, FdTypes, RegFile, Vma};
 use mosix_files::trees::{Homecoming, reopened};
 use mosix_protocol::agent::Carried;
 use mosix_sys::{fd_table, procfs, sys};
@@ -29,10 +29,10 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent};
 pub(crate) use paths::Nameless;
 use rustix::fs::{Mode, OFlags, SeekFrom};
 
-use crate::images::{Process, Tree, messages, status};
+use crate::images::{Process, Tree, is_polled_ring, status};
 
-/// Of CRIU's `fd_types`: eventfd, signalfd, netlink sockets, timerfd, memfd and io_uring.
-const OTHER_DONATED_KINDS: [u32; 6] = [6, 9, 13, 17, 18, 1000];
+const OTHER_DONATED_KINDS: [FdTypes; 6] =
+    [FdTypes::Eventfd, FdTypes::Signalfd, FdTypes::Netlinksk, FdTypes::Timerfd, FdTypes::Memfd, FdTypes::Uring];
 
 /// What a descriptor or a mapping refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ impl Key {
     pub(crate) fn of(vma: &Vma, tree: &Tree) -> Option<Self> {
         let id = vma.shmid as u32;
         if vma.status & status::URING != 0 {
-            tree.files.values().find(|file| file.uring.as_ref().is_some_and(|ring| ring.inode == vma.shmid)).map(|file| Self::File(file.id))
+            tree.files.values().find(|file| file.uring.as_ref().is_some_and(|ring| ring.ino == vma.shmid)).map(|file| Self::File(file.id))
         } else if vma.status & status::FILE != 0 {
             Some(Self::Mapped(id, vma.fdflags.unwrap_or(0).cast_signed() & libc::O_ACCMODE))
         } else {
@@ -63,7 +63,7 @@ impl Key {
     }
 
     pub(crate) fn cwd(process: &Process) -> Self {
-        Self::Mapped(process.fs.cwd, libc::O_PATH)
+        Self::Mapped(process.fs.cwd_id, libc::O_PATH)
     }
 
     /// All that a process needs besides its descriptors.
@@ -95,11 +95,11 @@ impl Opened {
     }
 
     /// Adds a description of home whose offset and flags only the guest knows.
-    fn add_behind(&mut self, id: u32, file: impl Into<OwnedFd>, &messages::Regular { position, flags, .. }: &messages::Regular) {
+    fn add_behind(&mut self, id: u32, file: impl Into<OwnedFd>, &RegFile { pos, flags, .. }: &RegFile) {
         self.add(id, file);
         self.at_commit(id, move |file| {
-            rustix::fs::seek(file, SeekFrom::Start(position))?;
-            set_flags(file, flags)
+            rustix::fs::seek(file, SeekFrom::Start(pos))?;
+            set_flags(file, flags.cast_signed())
         });
     }
 
@@ -141,20 +141,20 @@ pub(crate) fn open(tree: &Tree, mut sources: Sources<'_>) -> Result<Opened> {
             Key::File(_) | Key::Shared(_) => false,
         });
         for descriptor in &process.descriptors {
-            let file = tree.file(descriptor.file)?;
+            let file = tree.file(descriptor.id)?;
             // The stub creates it, because its thread belongs to the creator.
-            if let Some(ring) = file.uring.as_ref().filter(|_| file.is_polled_ring()) {
-                ensure!(ring.entries.iter().all(|byte| *byte == 0), "it has used an io_uring that has a polling thread");
+            if let Some(ring) = file.uring.as_ref().filter(|_| is_polled_ring(file)) {
+                ensure!(ring.sqes.iter().all(|byte| *byte == 0), "it has used an io_uring that has a polling thread");
                 let is_shared =
-                    tree.processes.iter().any(|other| other.pid != process.pid && other.descriptors.iter().any(|it| it.file == file.id));
+                    tree.processes.iter().any(|other| other.pid != process.pid && other.descriptors.iter().any(|it| it.id == file.id));
                 ensure!(!is_shared, "its processes share an io_uring that has a polling thread");
                 continue;
             }
             let is_known = opened.files.contains_key(&Key::File(file.id)) || donated.contains(&file.id);
-            if is_known || sources.channels.provide(tree, sources.carried, (process.pid, descriptor.fd), file, &mut opened)? {
+            if is_known || sources.channels.provide(tree, sources.carried, (process.pid, descriptor.fd.cast_signed()), file, &mut opened)? {
                 continue;
             }
-            if file.regular.is_some() {
+            if file.reg.is_some() {
                 by_path.insert(Key::File(file.id));
             } else if !create(tree, file, &mut opened)
                 .with_context(|| format!("descriptor {} of process {}", descriptor.fd, process.pid))?
@@ -173,38 +173,41 @@ pub(crate) fn open(tree: &Tree, mut sources: Sources<'_>) -> Result<Opened> {
 
 /// Adds an object that is neither a channel nor has a path. Returns false if CRIU is to restore it.
 fn create(tree: &Tree, file: &messages::File, opened: &mut Opened) -> Result<bool> {
-    let (new, flags) = if let Some(epoll) = &file.epoll {
+    let (new, flags) = if let Some(epoll) = &file.epfd {
         (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?.0, epoll.flags)
     } else if let Some(pidfd) = &file.pidfd {
-        (sys::pidfd_open(tree.process(pidfd.pid).context("it refers to a thread, or a process that has exited")?.pid)?, pidfd.flags)
-    } else if let Some(socket) = &file.inet {
+        (sys::pidfd_open(tree.process(pidfd.nspid).context("it refers to a thread, or a process that has exited")?.pid)?, pidfd.flags)
+    } else if let Some(socket) = &file.isk {
         return sockets::provide_inet(tree, file.id, socket, opened);
-    } else if let Some(socket) = &file.unix {
+    } else if let Some(socket) = &file.usk {
         return sockets::expect_private(tree, socket).map(|()| false);
-    } else if file.pipe.is_some() || OTHER_DONATED_KINDS.contains(&file.kind) {
+    } else if file.pipe.is_some() || OTHER_DONATED_KINDS.contains(&file.r#type()) {
         return Ok(false);
     } else {
         bail!("a file of this kind, such as a FIFO or a namespace, cannot be given to a stub");
     };
-    set_flags(&new, flags)?;
+    set_flags(&new, flags.cast_signed())?;
     opened.add(file.id, new);
     Ok(true)
 }
 
 /// The epoll sets that this process fills: CRIU has recorded their entries by the descriptors of the first process that has them.
-pub(crate) fn epoll_sets<'a>(tree: &'a Tree, process: &'a Process) -> Vec<(i32, &'a messages::Epoll)> {
-    let first = |id: u32| tree.processes.iter().find_map(|it| Some((it.pid, it.descriptors.iter().find(|one| one.file == id)?.fd)));
-    let sets = process.descriptors.iter().filter_map(|one| Some((one, tree.files.get(&one.file)?.epoll.as_ref()?)));
-    sets.filter(|(one, _)| first(one.file) == Some((process.pid, one.fd))).map(|(one, set)| (one.fd, set)).collect()
+pub(crate) fn epoll_sets<'a>(tree: &'a Tree, process: &'a Process) -> Vec<(i32, &'a EventpollFile)> {
+    let first = |id: u32| tree.processes.iter().find_map(|it| Some((it.pid, it.descriptors.iter().find(|one| one.id == id)?.fd)));
+    let sets = process.descriptors.iter().filter_map(|one| Some((one, tree.files.get(&one.id)?.epfd.as_deref()?)));
+    sets.filter(|(one, _)| first(one.id) == Some((process.pid, one.fd))).map(|(one, set)| (one.fd.cast_signed(), set)).collect()
 }
 
 /// The sets are filled when it is too late to refuse, so this is tried beforehand.
 fn check_epoll(tree: &Tree, process: &Process, opened: &Opened) -> Result<()> {
     for (_, set) in epoll_sets(tree, process) {
         let (trial, mut seen) = (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?, BTreeSet::new());
-        for entry in &set.entries {
-            let id = process.file_at(entry.fd).filter(|_| seen.insert(entry.fd)).context("its epoll set has a closed descriptor")?;
-            if tree.file(id)?.is_polled_ring() {
+        for entry in &set.tfd {
+            let id = process
+                .file_at(entry.tfd.cast_signed())
+                .filter(|_| seen.insert(entry.tfd))
+                .context("its epoll set has a closed descriptor")?;
+            if is_polled_ring(tree.file(id)?) {
                 continue;
             }
             let file = opened.get(Key::File(id))?;

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use mosix_criu::images::messages::RegFile;
 use mosix_criu::images::{processes_in, unnamed};
 use mosix_files::trees::nameless;
 use mosix_sys::{container, fd_table};
@@ -16,7 +17,6 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::thread::{CapabilitySet, CapabilitySets, Gid, capabilities, set_capabilities, set_thread_groups};
 
 use super::{Key, Sources, flags_of, of_stubs, reopen, seek};
-use crate::images::messages::Regular;
 use crate::images::{Process, Tree};
 
 /// The files that no path leads to, by their names in the images.
@@ -58,7 +58,7 @@ pub(super) fn open_all(tree: &Tree, process: &Process, keys: &BTreeSet<Key>, sou
         let open = |key: &Key| {
             let (Key::File(id) | Key::Mapped(id, _)) = *key else { return Err(anyhow!("{key:?} has no path")) };
             let wanted = tree.regular(id)?;
-            let file = open(tree, &user, &sources.nameless, *key, wanted).and_then(|file| match wanted.owner.signal {
+            let file = open(tree, &user, &sources.nameless, *key, wanted).and_then(|file| match wanted.fown.signum.cast_signed() {
                 0 => Ok(file),
                 signal => Ok(mosix_sys::sys::set_io_signal(&file, signal).map(|()| file)?),
             });
@@ -76,9 +76,9 @@ fn on_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     })
 }
 
-fn open(tree: &Tree, user: &User, nameless: &Nameless, key: Key, wanted: &Regular) -> Result<File> {
-    let (flags, position) = if let Key::Mapped(_, flags) = key { (flags, 0) } else { (wanted.flags, wanted.position) };
-    ensure!(wanted.owner.pid == 0, "it has an owner for signals (F_SETOWN)");
+fn open(tree: &Tree, user: &User, nameless: &Nameless, key: Key, wanted: &RegFile) -> Result<File> {
+    let (flags, position) = if let Key::Mapped(_, flags) = key { (flags, 0) } else { (wanted.flags.cast_signed(), wanted.pos) };
+    ensure!(wanted.fown.pid == 0, "it has an owner for signals (F_SETOWN)");
     if let Some(file) = nameless.0.get(&wanted.name) {
         return Ok(seek(reopen(file, flags)?, position)?);
     }
@@ -110,7 +110,7 @@ fn open(tree: &Tree, user: &User, nameless: &Nameless, key: Key, wanted: &Regula
     Ok(seek(file, position)?)
 }
 
-fn is_open_in_stub(tree: &Tree, path: &File, wanted: &Regular, flags: i32) -> bool {
+fn is_open_in_stub(tree: &Tree, path: &File, wanted: &RegFile, flags: i32) -> bool {
     let id = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
     let is_it = |found| id(found) == id(path.metadata());
     let is_cwd = || tree.processes.iter().any(|process| is_it(std::fs::metadata(format!("/proc/{}/cwd", process.pid))));
@@ -119,7 +119,7 @@ fn is_open_in_stub(tree: &Tree, path: &File, wanted: &Regular, flags: i32) -> bo
 }
 
 /// Compares the size and the build ID of a program or library.
-fn is_same_build(file: &File, wanted: &Regular) -> io::Result<bool> {
+fn is_same_build(file: &File, wanted: &RegFile) -> io::Result<bool> {
     // The last word may be padded.
     let Some((_, words)) = wanted.build_id.split_last().filter(|(_, words)| !words.is_empty()) else { return Ok(true) };
     let (id, mut head): (Vec<u8>, _) = (words.iter().flat_map(|word| word.to_ne_bytes()).collect(), Vec::new());
@@ -142,12 +142,12 @@ struct User {
 
 impl User {
     fn enter(process: &Process) -> io::Result<Self> {
-        let (all, wanted) = (capabilities(None)?, &process.leader.thread.credentials);
+        let (all, wanted) = (capabilities(None)?, &process.leader.credentials);
         set_thread_groups(&wanted.groups.iter().map(|gid| Gid::from_raw(*gid)).collect::<Vec<_>>())?;
         nix::unistd::setfsgid(wanted.fsgid.into());
         nix::unistd::setfsuid(wanted.fsuid.into());
         set_capabilities(None, all)?;
-        let effective = CapabilitySet::from_bits_retain(wanted.effective.first().copied().unwrap_or(0).into()) & all.effective;
+        let effective = CapabilitySet::from_bits_retain(wanted.cap_eff.first().copied().unwrap_or(0).into()) & all.effective;
         Ok(Self { uid: wanted.fsuid, all, effective })
     }
 

@@ -6,38 +6,39 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use mosix_criu::images::messages::{InetSk, SkOpts, UnixSk};
 use mosix_sys::sys::set_socket_option;
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{SocketType, getpeername, getsockname, listen};
 
 use super::{Opened, of_stubs, set_flags};
 use crate::images::Tree;
-use crate::images::messages::{InetSocket, SocketOptions, UnixSocket};
 
 const TCP_LISTEN: u32 = 10;
 /// `USK_EXTERN` of CRIU: no dumped process has this socket.
 const EXTERNAL: u32 = 1;
 
 /// Fails unless only the group can reach this socket. CRIU would bind a name anew, and so take it from its owner at home.
-pub(super) fn expect_private(tree: &Tree, socket: &UnixSocket) -> Result<()> {
-    let peer = tree.files.values().filter_map(|file| file.unix.as_ref()).find(|peer| peer.inode == socket.peer);
-    let is_private = |socket: &UnixSocket| socket.name.is_empty() && socket.criu_flags & EXTERNAL == 0;
+pub(super) fn expect_private(tree: &Tree, socket: &UnixSk) -> Result<()> {
+    let peer = tree.files.values().filter_map(|file| file.usk.as_deref()).find(|peer| peer.ino == socket.peer);
+    let is_private = |socket: &UnixSk| socket.name.is_empty() && socket.uflags & EXTERNAL == 0;
     ensure!(is_private(socket) && peer.is_none_or(is_private), "it is a Unix socket that was bound or connected by name since the move");
     Ok(())
 }
 
 /// Adds the socket with which a stub keeps this port. Returns false if there is none, so that CRIU is to restore it.
-pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSocket, opened: &mut Opened) -> Result<bool> {
-    let (listens, is_udp) = (wanted.state == TCP_LISTEN, wanted.kind == libc::SOCK_DGRAM);
+pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSk, opened: &mut Opened) -> Result<bool> {
+    let (listens, is_udp) = (wanted.state == TCP_LISTEN, wanted.r#type.cast_signed() == libc::SOCK_DGRAM);
     let is_original = |socket: &File| {
         let is_kind =
             if is_udp { sockopt::socket_type(socket) == Ok(SocketType::DGRAM) } else { sockopt::socket_acceptconn(socket) == Ok(true) };
         let [own, peer] = [getsockname(socket).ok(), getpeername(socket).ok().flatten()].map(|name| SocketAddr::try_from(name?).ok());
-        is_kind && own == address(&wanted.address, wanted.port) && peer == address(&wanted.peer_address, wanted.peer_port)
+        is_kind && own == address(&wanted.src_addr, wanted.src_port) && peer == address(&wanted.dst_addr, wanted.dst_port)
     };
-    let Some(original) = (wanted.port != 0 && (listens || is_udp)).then(|| of_stubs(tree, b"socket:[").find(is_original)).flatten() else {
-        let reuses_address = wanted.options.reuses_address;
-        if !is_udp && wanted.peer_port != 0 {
+    let Some(original) = (wanted.src_port != 0 && (listens || is_udp)).then(|| of_stubs(tree, b"socket:[").find(is_original)).flatten()
+    else {
+        let reuses_address = wanted.opts.reuseaddr();
+        if !is_udp && wanted.dst_port != 0 {
             opened.at_commit(id, move |socket| {
                 set_socket_option(socket, libc::SOL_TCP, libc::TCP_REPAIR, 0)?;
                 Ok(sockopt::set_socket_reuseaddr(socket, reuses_address)?)
@@ -45,11 +46,11 @@ pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSocket, opened: &m
         }
         return Ok(false);
     };
-    let key = |it: &InetSocket| (it.kind, it.state, it.port, it.address.clone());
-    let is_alone = tree.files.values().filter_map(|file| file.inet.as_ref()).filter(|other| key(other) == key(wanted)).count() == 1;
-    ensure!(is_alone && wanted.options.filter.is_empty(), "it is a socket that shares its port, or has a packet filter");
+    let key = |it: &InetSk| (it.r#type, it.state, it.src_port, it.src_addr.clone());
+    let is_alone = tree.files.values().filter_map(|file| file.isk.as_deref()).filter(|other| key(other) == key(wanted)).count() == 1;
+    ensure!(is_alone && wanted.opts.so_filter.is_empty(), "it is a socket that shares its port, or has a packet filter");
     opened.add(id, original);
-    let InetSocket { flags, backlog, options, .. } = wanted.clone();
+    let (flags, backlog, options) = (wanted.flags.cast_signed(), wanted.backlog.cast_signed(), wanted.opts.clone());
     opened.at_commit(id, move |socket| {
         if listens {
             listen(socket, backlog)?;
@@ -60,23 +61,23 @@ pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSocket, opened: &m
         // This filter has dropped all packets while the process was away.
         set_socket_option(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)?;
         update(socket, flags, &options)?;
-        sockopt::set_socket_keepalive(socket, options.keeps_alive)?;
-        options.more.as_chunks().0.iter().try_for_each(|[level, name, value]| set_socket_option(socket, *level, *name, *value))
+        sockopt::set_socket_keepalive(socket, options.so_keepalive())?;
+        options.int_opts.as_chunks().0.iter().try_for_each(|[level, name, value]| set_socket_option(socket, *level, *name, *value))
     });
     Ok(true)
 }
 
-pub(super) fn update_unix(socket: &File, flags: i32, options: &SocketOptions) -> io::Result<()> {
+pub(super) fn update_unix(socket: &File, flags: i32, options: &SkOpts) -> io::Result<()> {
     update(socket, flags, options)?;
-    Ok(sockopt::set_socket_passcred(socket, options.passes_credentials)?)
+    Ok(sockopt::set_socket_passcred(socket, options.so_passcred())?)
 }
 
-fn update(socket: &File, flags: i32, options: &SocketOptions) -> io::Result<()> {
+fn update(socket: &File, flags: i32, options: &SkOpts) -> io::Result<()> {
     let timeout = |s, us| Some(Duration::from_secs(s) + Duration::from_micros(us)).filter(|time| !time.is_zero());
     set_flags(socket, flags)?;
-    sockopt::set_socket_timeout(socket, Timeout::Send, timeout(options.send_timeout_s, options.send_timeout_us))?;
-    sockopt::set_socket_timeout(socket, Timeout::Recv, timeout(options.receive_timeout_s, options.receive_timeout_us))?;
-    set_socket_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, options.low_water_mark)
+    sockopt::set_socket_timeout(socket, Timeout::Send, timeout(options.so_snd_tmo_sec, options.so_snd_tmo_usec))?;
+    sockopt::set_socket_timeout(socket, Timeout::Recv, timeout(options.so_rcv_tmo_sec, options.so_rcv_tmo_usec))?;
+    set_socket_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, options.so_rcvlowat().cast_signed())
 }
 
 /// `None` without a port.

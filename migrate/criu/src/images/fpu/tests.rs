@@ -5,6 +5,7 @@ use std::fs;
 
 use super::*;
 use crate::images::file::{Image, Kind};
+use crate::images::messages::Core;
 
 const CLEAN: &[u8] = include_bytes!("clean.img");
 const WIDE: &[u8] = include_bytes!("wide.img");
@@ -18,41 +19,31 @@ fn after(image: &[u8], cpus: &[Cpu]) -> Result<Vec<u8>, FitError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("core-7.img");
     fs::write(&path, image).unwrap();
-    cpus.iter().try_for_each(|cpu| fit(dir.path(), *cpu))?;
+    let mut cores = Cores::read(dir.path()).unwrap();
+    cpus.iter().try_for_each(|cpu| fit(&mut cores, *cpu))?;
+    cores.save().unwrap();
     Ok(fs::read(&path).unwrap())
 }
 
-/// The floating-point registers of an image, and all of it without them.
-fn split(image: &[u8]) -> (Vec<u8>, Vec<u8>) {
+/// The XSAVE state of an image, and all of it without that.
+fn split(image: &[u8]) -> (Option<UserX86Xsave>, Core) {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, image).unwrap();
-    let mut image = Image::open(file.path(), Kind::Core).unwrap();
-    let mut found = Vec::new();
-    let take = |registers: &[u8]| {
-        found = registers.to_vec();
-        Some(Vec::new())
-    };
-    let rest = change(image.raw_record().unwrap().unwrap(), THREAD_INFO, |thread| change(thread, FP_REGISTERS, take)).unwrap();
-    (found, rest)
-}
-
-fn xsave(registers: &[u8]) -> Option<Xsave> {
-    FpRegisters::decode(registers).unwrap().xsave
+    let mut core: Core = Image::open(file.path(), Kind::Core).unwrap().only().unwrap();
+    (core.thread_info.as_mut().unwrap().fpregs.xsave.take(), core)
 }
 
 #[test]
 fn unused_state_is_dropped_for_a_cpu_without_xsave() {
     let (before, old) = (split(CLEAN), split(&after(CLEAN, &[WITHOUT_XSAVE]).unwrap()));
-    assert!(xsave(&before.0).is_some() && xsave(&old.0).is_none());
-    // The x87 and SSE registers come first: 32 and 64 words.
-    assert!(before.0.starts_with(&old.0) && old.0.len() > 2 * 96);
+    assert!(before.0.is_some() && old.0.is_none());
     assert_eq!(old.1, before.1);
 }
 
 #[test]
 fn the_way_back_to_a_newer_cpu_has_the_initial_state() {
     let (old, new) = (after(CLEAN, &[WITHOUT_XSAVE]).unwrap(), after(CLEAN, &[WITHOUT_XSAVE, WITH_AVX]).unwrap());
-    assert_eq!(xsave(&split(&new).0), Some(Xsave { in_use: X87_AND_SSE, ..Xsave::default() }));
+    assert_eq!(split(&new).0, Some(UserX86Xsave { xstate_bv: X87_AND_SSE, ..UserX86Xsave::default() }));
     assert_eq!(after(&new, &[WITHOUT_XSAVE]).unwrap(), old);
 }
 
@@ -68,16 +59,16 @@ fn registers_in_use_are_never_dropped() {
         let why = after(WIDE, &[cpu]).unwrap_err().to_string();
         assert!(why.contains("thread 7 uses the registers of AVX-512"), "{why}");
     }
-    let narrow = Xsave { zmm_high: Vec::new(), ..xsave(&split(WIDE).0).unwrap() };
-    assert_eq!((narrow.lacking(WITH_AVX), narrow.lacking(WITHOUT_XSAVE)), (None, Some("the registers of AVX")));
+    let narrow = UserX86Xsave { hi16_zmm: Vec::new(), ..split(WIDE).0.unwrap() };
+    assert_eq!((lacking(&narrow, WITH_AVX), lacking(&narrow, WITHOUT_XSAVE)), (None, Some("the registers of AVX")));
 }
 
 #[test]
 fn a_mode_that_the_cpu_lacks_is_refused() {
     // Bit 17 allows misaligned operands on CPUs of AMD.
-    let registers = FpRegisters { mxcsr: 0x2_1f80, xsave: None }.encode_to_vec();
-    assert!(fitted(&registers, WITHOUT_XSAVE).is_err());
-    assert_eq!(fitted(&registers, Cpu { mxcsr_mask: 0x2_ffff, ..WITHOUT_XSAVE }), Ok(None));
+    let mut registers = UserX86Fpregs { mxcsr: 0x2_1f80, ..UserX86Fpregs::default() };
+    assert!(fit_registers(&mut registers, WITHOUT_XSAVE).is_err());
+    assert_eq!(fit_registers(&mut registers, Cpu { mxcsr_mask: 0x2_ffff, ..WITHOUT_XSAVE }), Ok(()));
 }
 
 #[test]

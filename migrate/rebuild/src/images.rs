@@ -1,16 +1,16 @@
 //! Reads the images of a group.
 
-pub(crate) mod messages;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use messages::{Core, Descriptor, File, Filters, Fs, Regular, Task, TerminalInfo};
 use mosix_criu::images::file::{Image, Kind};
-use mosix_criu::images::messages::{KobjIds, Mm, PstreeItem, Vma};
+use mosix_criu::images::messages::{
+    Creds, Fdinfo, File, Fs, Mm, Pstree, RegFile, SeccompFilter, TaskCore, TaskKobjIds, ThreadCore, ThreadInfoX86, TtyInfo, Vma,
+};
 use mosix_criu::images::pagemap::PageMap;
 use mosix_criu::images::parent::Owner;
+use mosix_criu::images::{Records, cores, seccomp};
 
 /// Bits of [`Vma::status`], from CRIU's image.h.
 pub(crate) mod status {
@@ -28,36 +28,45 @@ pub(crate) mod status {
     pub(crate) const URING: u32 = 1 << 25;
 }
 
-/// Values of [`Task::state`].
+/// Values of [`TaskCore::task_state`].
 const DEAD: u32 = 2;
 const STOPPED: u32 = 3;
 
 pub(crate) struct Tree {
     /// Parents come before their children.
     pub(crate) processes: Vec<Process>,
-    pub(crate) zombies: Vec<(PstreeItem, Task)>,
+    pub(crate) zombies: Vec<(Pstree, TaskCore)>,
     /// Descendants that run elsewhere, and keep their stubs.
-    pub(crate) placeholders: Vec<PstreeItem>,
+    pub(crate) placeholders: Vec<Pstree>,
     pub(crate) files: BTreeMap<u32, File>,
-    pub(crate) terminals: Vec<TerminalInfo>,
-    pub(crate) filters: Filters,
+    pub(crate) terminals: Vec<TtyInfo>,
+    pub(crate) filters: Vec<SeccompFilter>,
 }
 
 pub(crate) struct Process {
     pub(crate) pid: i32,
-    pub(crate) item: PstreeItem,
+    pub(crate) item: Pstree,
     pub(crate) leader: Core,
     pub(crate) other_threads: Vec<(i32, Core)>,
-    pub(crate) ids: KobjIds,
+    pub(crate) ids: TaskKobjIds,
     pub(crate) mm: Mm,
     pub(crate) pages: PageMap,
     pub(crate) fs: Fs,
-    pub(crate) descriptors: Vec<Descriptor>,
+    pub(crate) descriptors: Vec<Fdinfo>,
 }
 
-/// All records of an image. CRIU writes no empty ones.
-pub(crate) fn records<M: prost::Message + Default>(path: &Path, kind: Kind) -> Result<Vec<M>> {
-    Ok(if path.exists() { Image::open(path, kind)?.all()? } else { Vec::new() })
+/// The parts of a thread's image. One that it lacks is all zeros: only a leader has `task`, and a zombie has nothing else.
+pub(crate) struct Core {
+    pub(crate) cpu: ThreadInfoX86,
+    pub(crate) task: TaskCore,
+    pub(crate) thread: ThreadCore,
+    /// Taken out of `thread`.
+    pub(crate) credentials: Creds,
+}
+
+/// Whether it is libuv's io_uring with a polling thread, whose entries take one page.
+pub(crate) fn is_polled_ring(file: &File) -> bool {
+    file.uring.as_ref().is_some_and(|ring| ring.sqes.len() == 4096)
 }
 
 impl Tree {
@@ -66,13 +75,13 @@ impl Tree {
             processes: Vec::new(),
             zombies: Vec::new(),
             placeholders: Vec::new(),
-            files: records::<File>(&dir.join("files.img"), Kind::Files)?.into_iter().map(|file| (file.id, file)).collect(),
-            terminals: records(&dir.join("tty-info.img"), Kind::TtyInfo)?,
-            filters: records(&dir.join("seccomp.img"), Kind::Seccomp)?.pop().unwrap_or_default(),
+            files: Records::files(dir)?.into_iter().map(|file| (file.id, file)).collect(),
+            terminals: Records::read_optional(dir.join("tty-info.img"), Kind::TtyInfo)?.into_iter().collect(),
+            filters: seccomp::read(dir)?.into_iter().flat_map(|record| record.seccomp_filters).collect(),
         };
-        for item in records::<PstreeItem>(&dir.join("pstree.img"), Kind::Pstree)? {
+        for item in Records::tree(dir)? {
             let leader = core(dir, item.pid)?;
-            if leader.task.state == DEAD {
+            if leader.task.task_state == DEAD {
                 tree.zombies.push((item, leader.task));
             } else if placeholders.contains(&item.pid.cast_signed()) {
                 tree.placeholders.push(item);
@@ -87,8 +96,8 @@ impl Tree {
         self.files.get(&id).with_context(|| format!("the images lack file {id}"))
     }
 
-    pub(crate) fn regular(&self, id: u32) -> Result<&Regular> {
-        self.file(id)?.regular.as_ref().with_context(|| format!("file {id} of the images has no path"))
+    pub(crate) fn regular(&self, id: u32) -> Result<&RegFile> {
+        self.file(id)?.reg.as_deref().with_context(|| format!("file {id} of the images has no path"))
     }
 
     pub(crate) fn process(&self, pid: i32) -> Option<&Process> {
@@ -97,21 +106,24 @@ impl Tree {
 }
 
 fn core(dir: &Path, tid: u32) -> Result<Core> {
-    Ok(Image::open(&dir.join(format!("core-{tid}.img")), Kind::Core)?.only()?)
+    let core = cores::of_thread(dir, tid)?;
+    let mut thread = core.thread_core.unwrap_or_default();
+    let credentials = thread.creds.take().unwrap_or_default();
+    Ok(Core { cpu: core.thread_info.unwrap_or_default(), task: core.tc.unwrap_or_default(), thread, credentials })
 }
 
 impl Process {
-    fn read(dir: &Path, item: PstreeItem, leader: Core) -> Result<Self> {
+    fn read(dir: &Path, item: Pstree, leader: Core) -> Result<Self> {
         let pid = item.pid.cast_signed();
         let image = |name: &str, kind| Image::open(&dir.join(format!("{name}-{pid}.img")), kind);
         let others = item.threads.iter().filter(|tid| **tid != item.pid);
-        let ids: KobjIds = image("ids", Kind::Ids)?.only()?;
+        let ids: TaskKobjIds = image("ids", Kind::Ids)?.only()?;
         Ok(Self {
             other_threads: others.map(|tid| Ok((tid.cast_signed(), core(dir, *tid)?))).collect::<Result<_>>()?,
             mm: image("mm", Kind::Mm)?.only()?,
             pages: PageMap::read(&dir.join(Owner::Process(pid).pagemap()))?,
             fs: image("fs", Kind::Fs)?.only()?,
-            descriptors: records(&dir.join(format!("fdinfo-{}.img", ids.files_id)), Kind::Fdinfo)?,
+            descriptors: Records::read_optional(dir.join(format!("fdinfo-{}.img", ids.files_id)), Kind::Fdinfo)?.into_iter().collect(),
             pid,
             item,
             leader,
@@ -131,10 +143,10 @@ impl Process {
 
     /// ID of the file that a descriptor refers to.
     pub(crate) fn file_at(&self, fd: i32) -> Option<u32> {
-        self.descriptors.iter().find(|descriptor| descriptor.fd == fd).map(|descriptor| descriptor.file)
+        self.descriptors.iter().find(|descriptor| descriptor.fd.cast_signed() == fd).map(|descriptor| descriptor.id)
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.leader.task.state == STOPPED
+        self.leader.task.task_state == STOPPED
     }
 }
