@@ -100,6 +100,7 @@ mod replaced;
 mod resets;
 mod resumed;
 mod roles;
+mod samples;
 mod saved_jobs;
 mod scenario;
 mod separate;
