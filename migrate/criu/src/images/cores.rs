@@ -19,7 +19,7 @@ impl Cores {
     /// # Errors
     /// One cannot be read, or is malformed.
     pub fn read(dir: &Path) -> Result<Self, ImageError> {
-        let read = |(thread, path): (u32, PathBuf)| Ok((thread.cast_signed(), Records::read(path, Kind::Core)?));
+        let read = |(thread, path): (u32, PathBuf)| Ok((thread.cast_signed(), Records::read_only_one(path, Kind::Core)?));
         Ok(Self { dir: dir.to_owned(), threads: numbered(dir, "core-")?.into_iter().map(read).collect::<Result<_, ImageError>>()? })
     }
 

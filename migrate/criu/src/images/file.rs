@@ -127,7 +127,10 @@ impl Image {
     /// # Errors
     /// As [`Self::record`].
     pub fn all<M: Message + Default>(mut self) -> Result<Vec<M>, ImageError> {
-        std::iter::from_fn(|| self.record().transpose()).collect()
+        // A record of four bytes can take a thousand times as much memory.
+        let most = MAX_IMAGE_BYTES as usize / size_of::<M>().max(1);
+        let records: Vec<M> = std::iter::from_fn(|| self.record().transpose()).take(most).collect::<Result<_, _>>()?;
+        if self.at == self.bytes.len() { Ok(records) } else { Err(self.malformed(format!("more than {most} records"))) }
     }
 
     /// Decodes the one record of an image that has just one.

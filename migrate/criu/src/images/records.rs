@@ -31,6 +31,11 @@ impl<M: Message + Default + Clone + PartialEq> Records<M> {
         Ok(Self { now: Image::open(&path, kind)?.all()?, path, kind, before: None })
     }
 
+    /// Reads an image that must have exactly one record.
+    pub(super) fn read_only_one(path: PathBuf, kind: Kind) -> Result<Self, ImageError> {
+        Ok(Self { now: vec![Image::open(&path, kind)?.only()?], path, kind, before: None })
+    }
+
     /// Reads an image that may be missing: CRIU writes no empty one.
     ///
     /// # Errors
@@ -115,6 +120,7 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::images::cores::Cores;
     use crate::images::file::Builder;
     use crate::images::messages::{Core, Fifo};
 
@@ -127,6 +133,22 @@ mod tests {
             Records::<Core>::read(path.clone(), Kind::Core).unwrap().save_in(dir.path()).unwrap();
             assert_eq!(fs::read(&path).unwrap(), image);
         }
+    }
+
+    #[test]
+    fn empty_records_cannot_fill_the_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name, kind, records: usize| {
+            let mut image = Builder::new(kind);
+            image.add_data(&vec![0; 4 * records]);
+            image.write(&dir.path().join(name)).unwrap();
+        };
+        for (records, error) in [(0, "no record"), (2, "more than one record")] {
+            write("core-7.img", Kind::Core, records);
+            assert!(Cores::read(dir.path()).unwrap_err().to_string().contains(error));
+        }
+        write("files.img", Kind::Files, file::MAX_IMAGE_BYTES as usize / size_of::<File>() + 1);
+        assert!(Records::files(dir.path()).err().unwrap().to_string().contains("more than"));
     }
 
     /// Stored images have changes as fields that are appended to a record.
