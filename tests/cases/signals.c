@@ -18,9 +18,12 @@ int main(void) {
     sigset_t blocked;
     sigemptyset(&blocked);
     sigaddset(&blocked, SIGRTMIN);
+    sigaddset(&blocked, SIGUSR1);
     sigprocmask(SIG_BLOCK, &blocked, NULL);
     sigaltstack(&(stack_t){.ss_sp = stack, .ss_size = sizeof stack}, NULL);
     sigaction(SIGRTMIN, &(struct sigaction){.sa_sigaction = handle, .sa_flags = SA_SIGINFO | SA_ONSTACK}, NULL);
+    sigaction(SIGUSR1, &(struct sigaction){.sa_sigaction = handle, .sa_flags = SA_SIGINFO | SA_ONSTACK}, NULL);
+    sigqueue(getpid(), SIGUSR1, (union sigval){.sival_int = 1});
     for (int count = 0; count < 100; count++) sigqueue(getpid(), SIGRTMIN, (union sigval){.sival_int = 42});
 
     mkdir("ready", 0700);

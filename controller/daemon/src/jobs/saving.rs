@@ -256,7 +256,7 @@ pub(super) async fn dump(all: &mut [Saving<'_>]) -> Result<(), Failures> {
 }
 
 async fn expect_untouched(job: &Job) -> Result<()> {
-    blocking(&job.folder, |folder| Frozen::load(&folder)?.map_or(Ok(()), |frozen| frozen.expect_untouched())).await
+    blocking(&job.folder, |folder| Frozen::load(&folder)?.map_or(Ok(()), |frozen| frozen.expect_untouched(&folder))).await
 }
 
 /// A job that is given up for its images.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::ImageError;
-use super::cores::Cores;
+use super::cores::{self, Cores};
 use super::messages::{Core, Sa};
 
 /// The last signal.
@@ -74,6 +74,16 @@ pub fn signals(dir: &Path) -> Result<BTreeMap<i32, Signals>, ImageError> {
         }
     }
     Ok(all)
+}
+
+/// The mask of the signals that are pending for a process, and that its first thread blocks.
+///
+/// # Errors
+/// Its image cannot be read.
+pub fn pending_and_blocked(dir: &Path, pid: i32) -> Result<u64, ImageError> {
+    let core = cores::of_thread(dir, pid.cast_unsigned())?;
+    let numbers = pending(&core).into_iter().map(|signal| signal.signo).filter(|signo| (1..=MAX).contains(signo));
+    Ok(numbers.fold(0, |all, signo| all | 1 << (signo - 1)) & blocked(&core))
 }
 
 /// What a signal does that the copy takes before anything else.

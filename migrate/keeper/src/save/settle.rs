@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use mosix_api::jobs::{Bytes, Stream};
 use mosix_criu::freezer::{Freezer, enter_or_gone};
+use mosix_criu::images::signals::pending_and_blocked;
 use mosix_stub::stub_image::OWN_MEMORY;
 use mosix_stub::{End, KeptMemory, Lender, Member, Watcher};
 use mosix_sys::procfs::{self, Stat};
@@ -43,15 +44,19 @@ impl Frozen {
     }
 
     /// Fails if a process has been killed or signalled, of which the images know nothing.
-    pub fn expect_untouched(&self) -> Result<()> {
+    pub fn expect_untouched(&self, folder: &Folder) -> Result<()> {
         let members = Freezer::known(&self.freezer).read_members()?;
-        let is_untouched = |pid: &i32| procfs::status(*pid).is_ok_and(|status| status.pending & of_users() == 0);
+        let saved = |pid: i32| pending_and_blocked(&folder.images(), procfs::innermost_pid(pid)?).ok();
+        let is_untouched = |pid: &i32| match procfs::status(*pid).map(|status| status.pending & of_users()) {
+            Ok(pending) => pending == 0 || saved(*pid).is_some_and(|saved| pending & !saved == 0),
+            Err(_) => false,
+        };
         ensure!(members.len() == self.processes && members.iter().all(is_untouched), "the job got a signal while it was being saved");
         Ok(())
     }
 }
 
-/// The mask of the signals that must not be pending in a job that is saved.
+/// The mask of the signals that must not reach a job while it is saved.
 fn of_users() -> u64 {
     use libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
     [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGUSR1, SIGUSR2, SIGTERM].iter().fold(0, |all, signal| all | 1 << (signal - 1))
