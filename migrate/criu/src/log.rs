@@ -45,6 +45,13 @@ pub fn names_file(reason: &str, path: &Path) -> bool {
     reason.contains(path.to_string_lossy().trim_start_matches('/'))
 }
 
+/// The number of the pseudo-terminal that CRIU could not create, if that is its reason for a failed restore.
+#[must_use]
+pub fn missed_terminal(reason: &str) -> Option<u32> {
+    let (_, rest) = reason.split_once("ptmx with specified index ")?;
+    rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
 /// Whether a failed restore would fail again. A shortage or a Unix connection may end.
 #[must_use]
 pub fn is_permanent(reason: &str) -> bool {
@@ -129,6 +136,12 @@ mod tests {
         let log = |lines: &[&str]| lines.iter().map(|line| format!("(00.1) Error {line}\n")).collect::<String>();
         assert_eq!(errors(&log(&["a", "b", "b", "c", "d", "(cr): Restoring FAILED."])), "a; c; d");
         assert_eq!((errors(&log(&["a", "b"])), errors("")), ("a; b".into(), String::new()));
+    }
+
+    #[test]
+    fn the_number_of_a_missed_terminal_is_found() {
+        assert_eq!(missed_terminal("(criu/tty.c:624): tty: Unable to open dev/ptmx with specified index 12; (criu/tty.c:9): 7"), Some(12));
+        assert_eq!(missed_terminal("(criu/tty.c:605): tty: Can't open dev/ptmx"), None);
     }
 
     #[test]

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use mosix_api::checkpoint::Checkpoint;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::{Group, Restored};
 use mosix_criu::images::{descriptors_of, processes_in};
-use mosix_criu::{Criu, Reply, RestoreOptions, RestoreRequest, Stage};
+use mosix_criu::log::missed_terminal;
+use mosix_criu::{Criu, CriuError, Reply, RestoreOptions, RestoreRequest, Stage};
 use nix::mount::{MsFlags, mount};
 
 use crate::images::Images;
@@ -73,7 +74,7 @@ impl Restorer<'_> {
         });
         // The reason for a veto comes first.
         let restored = completed?;
-        let pid = result?;
+        let pid = result.map_err(explain)?;
         images.unnamed.clear();
         Ok(Resumed { pid, refused: restored.finish() })
     }
@@ -88,6 +89,14 @@ impl Restorer<'_> {
         }
         Ok(())
     }
+}
+
+fn explain(error: CriuError) -> anyhow::Error {
+    let Some(number) = missed_terminal(&error.to_string()) else { return error.into() };
+    // The kernel gives out the lowest free number, and CRIU tries 32.
+    let is_taken = Path::new(&format!("/dev/pts/{number}")).exists();
+    let remedy = if is_taken { "close the terminal that has this number" } else { "open terminals until the next number is near that" };
+    anyhow!("it needs its pseudo-terminal /dev/pts/{number} again: {remedy}")
 }
 
 /// Prepares new PID and mount namespaces, whose PID 1 is the caller. New processes, such as CRIU, get PIDs above the `highest` saved one.
