@@ -188,7 +188,7 @@ checkpoint() {
 restore() {
     mosixctl --json inspect $1/$2.saved | recall $1-$2
     local known=$(wc -l <$1/$2/out)
-    mosixctl restore --cut-files $1/$2.saved &
+    mosixctl restore --cut-files --own-pids $1/$2.saved &
     await longer $1/$2/out "$known"
     kill -USR1 $!
     exits 7 wait $!

@@ -14,6 +14,11 @@ fn lab_a_checkpoint_whose_output_is_gone_is_refused_or_passed_over() {
 }
 
 #[test]
+fn lab_a_restore_does_not_use_up_the_saved_pids() {
+    run("next_pids", 1, &[]);
+}
+
+#[test]
 fn lab_a_resume_puts_back_no_deleted_file() {
     run("deleted", 1, &[]);
 }

@@ -110,3 +110,31 @@ ended() {
     exits 1 listed node1-1
     as mosixctl events | grep 'node1-1 is removed'
 }
+
+# The saved PID is among the next that the kernel gives out, as it may be after a reboot.
+next_pids() {
+    local cursor=/proc/sys/kernel/ns_last_pid
+    echo 20000 >$cursor
+    pid=$(setsid "${user[@]}" sh -c 'echo $$; exec perl -e "$0" >out 2>&1 </dev/null' "$counter" &)
+    grows out
+    mosixctl checkpoint $pid "$here.saved"
+    for distance in 2 3 4 6 8 12; do
+        mosixctl park $pid
+        echo $((pid - distance)) >$cursor
+        mosixctl resume node1-1
+        grows out
+        pid=$(pid_of node1-1)
+    done
+    mosixctl kill -USR1 node1-1
+    exits 7 mosixctl wait node1-1
+    pid=$(mosixctl --json inspect "$here.saved" | sed -n 's/.*"pid": \([0-9]*\).*/\1/p')
+    for distance in 2 3 4 6 8 12; do
+        echo $((pid - distance)) >$cursor
+        mosixctl restore --cut-files --own-pids "$here.saved" 2>said-$distance </dev/null &
+        # Builtins use up no PID.
+        until [ -s said-$distance ]; do :; done
+        kill -USR1 $!
+        exits 7 wait $!
+        counted out
+    done
+}

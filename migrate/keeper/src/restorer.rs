@@ -16,6 +16,10 @@ use nix::mount::{MsFlags, mount};
 use crate::images::Images;
 use crate::rights::Rights;
 
+const LAST_PID: &str = "/proc/sys/kernel/ns_last_pid";
+/// More PIDs than the processes and threads of a restore use up.
+const PIDS_OF_A_RESTORE: i32 = 256;
+
 /// One restore of a verified checkpoint.
 #[derive(Debug)]
 pub struct Restorer<'a> {
@@ -99,10 +103,17 @@ fn explain(error: CriuError) -> anyhow::Error {
     anyhow!("it needs its pseudo-terminal /dev/pts/{number} again: {remedy}")
 }
 
+/// Makes the kernel skip those `saved` PIDs that it would give out next, for example to CRIU. Call it before checking that they are free.
+pub fn skip_pids(saved: &BTreeSet<i32>) -> Result<()> {
+    let last: i32 = std::fs::read_to_string(LAST_PID)?.trim().parse()?;
+    let skipped = saved.range(last..).fold(last, |last, pid| if pid - last <= PIDS_OF_A_RESTORE { *pid } else { last });
+    if skipped == last { Ok(()) } else { std::fs::write(LAST_PID, skipped.to_string()).with_context(|| format!("cannot write {LAST_PID}")) }
+}
+
 /// Prepares new PID and mount namespaces, whose PID 1 is the caller. New processes, such as CRIU, get PIDs above the `highest` saved one.
 pub fn prepare_namespaces(highest: i32) -> Result<()> {
     // The node's mounts stay visible; only `/proc` is the namespace's own.
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).context("cannot separate mounts")?;
     mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), None::<&str>).context("cannot mount /proc")?;
-    std::fs::write("/proc/sys/kernel/ns_last_pid", highest.to_string()).with_context(|| format!("PID {highest} exceeds kernel.pid_max"))
+    std::fs::write(LAST_PID, highest.to_string()).with_context(|| format!("PID {highest} exceeds kernel.pid_max"))
 }

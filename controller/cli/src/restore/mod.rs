@@ -20,7 +20,7 @@ use mosix_attributes::oom;
 use mosix_criu::images::numbers_in;
 use mosix_criu::{Criu, RestoreOptions};
 use mosix_keeper::images::Images;
-use mosix_keeper::restorer::{Restorer, Resumed, prepare_namespaces};
+use mosix_keeper::restorer::{Restorer, Resumed, prepare_namespaces, skip_pids};
 use mosix_sys::job_namespace::CHECKPOINT_MARK;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
@@ -67,6 +67,7 @@ pub(crate) fn execute(options: &Options, client: &Client, output: Output) -> Res
     skipped.iter().for_each(|why| eprintln!("mosixctl: an older checkpoint is used: {}", clean(&why.to_string())));
     let saved = &manifest.checkpoint;
     let is_home = !options.force && only_one::expect_gone(client, saved)?;
+    skip_pids(&numbers_in(&dir)?)?;
     let taken = only_one::taken(saved, is_home && !dir.join(CHECKPOINT_MARK).exists());
     if let Some(taken) = taken.as_ref().filter(|taken| !options.own_pids || taken.is_same && !options.force) {
         let hint = if taken.is_same { "" } else { ", or add --own-pids" };

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 
 use anyhow::{Result, bail, ensure};
+use mosix_criu::images::numbers_in;
 use mosix_keeper::joint::{JointTask, Step};
 use mosix_keeper::links::{self, Examination};
+use mosix_keeper::restorer::skip_pids;
 use mosix_keeper::save::Frozen;
 use mosix_keeper::store::{self, Ledger, Record, State};
 use mosix_keeper::{Place, keep};
@@ -178,6 +180,14 @@ async fn places(jobs: &Jobs, all: &[Saved<'_>]) -> Result<(Vec<Place>, Vec<Runni
 async fn place(jobs: &Jobs, group: &[&Saved<'_>], reserved: &mut BTreeSet<i32>) -> Result<(Place, Option<Running>)> {
     let layouts: Vec<_> = group.iter().map(|saved| saved.examination.layout.clone()).collect();
     let pids: BTreeSet<i32> = layouts.iter().flat_map(|layout| layout.pids.iter().copied()).collect();
+    // CRIU also refuses to have the number of a saved group or session.
+    let images: Vec<_> = group.iter().map(|saved| saved.job.folder.images()).collect();
+    let highest = blocking(&images, |images| {
+        // The keeper reports damaged images, for their job alone.
+        let numbers: BTreeSet<i32> = images.iter().flat_map(|dir| numbers_in(dir).unwrap_or_default()).collect();
+        skip_pids(&numbers).map(|()| numbers.last().copied().unwrap_or(1))
+    });
+    let highest = highest.await?;
     let are_free = blocking(&layouts, |layouts| Ok(layouts.iter().all(|layout| layout.are_pids_free()))).await?;
     if are_free && reserved.is_disjoint(&pids) && !group.iter().any(|saved| saved.needs_namespace) {
         reserved.extend(pids);
@@ -186,7 +196,7 @@ async fn place(jobs: &Jobs, group: &[&Saved<'_>], reserved: &mut BTreeSet<i32>) 
     if group.len() == 1 {
         return Ok((Place::Isolated, None));
     }
-    let mut init = Running::start(Place::Isolated, JointTask::Namespace(tasks::site(jobs)?, pids.last().copied().unwrap_or(1))).await?;
+    let mut init = Running::start(Place::Isolated, JointTask::Namespace(tasks::site(jobs)?, highest)).await?;
     Ok((Place::Beside(init.answer().await?), Some(init)))
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use mosix_api::jobs::{Input, Stream};
 use mosix_criu::freezer::{Freezer, enter_cgroup};
+use mosix_criu::images::numbers_in;
 use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +67,8 @@ pub fn ask(folder: &Folder, request: &Request) -> Result<Option<usize>> {
 pub(crate) fn keep(site: &Site, folder: &Folder, order: &Order, pace: Pace, sockets: Vec<OwnedFd>) -> Result<()> {
     let _lock = folder.lock("keeper")?;
     let job = Examination::load(folder)?;
-    detach(site, job.layout.pids.iter().copied().max().unwrap_or(1))?;
+    // `provide_files` reports damaged images.
+    detach(site, numbers_in(&folder.images()).unwrap_or_default().pop_last().unwrap_or(1))?;
     let _cgroup = OwnCgroup::enter(site, folder)?;
     let mut streams = streams::Streams::create(folder, &job.layout, sockets)?;
     let keeper = serve::Keeper::new(site, folder, order.epoch)?;
