@@ -31,7 +31,8 @@ pub fn read(dir: &Path) -> Result<Vec<(i32, Position)>, ImageError> {
         for thread in process.threads {
             let core = cores::of_thread(dir, thread)?;
             let blocked = signals::blocked(&core);
-            let UserX86Regs { orig_ax, ip, sp, .. } = core.thread_info.unwrap_or_default().gpregs;
+            // A zombie has no registers.
+            let Some(UserX86Regs { orig_ax, ip, sp, .. }) = core.thread_info.map(|info| info.gpregs) else { continue };
             all.push((
                 process.pid.cast_signed(),
                 Position { instruction: ip, stack: sp, is_in_call: orig_ax.cast_signed() >= 0, blocked, has_nodefer_handler },

@@ -70,7 +70,14 @@ impl Records<Pstree> {
     /// # Errors
     /// As [`Self::read`].
     pub fn tree(dir: &Path) -> Result<Self, ImageError> {
-        Self::read(dir.join("pstree.img"), Kind::Pstree)
+        let mut tree = Self::read(dir.join("pstree.img"), Kind::Pstree)?;
+        for process in &mut tree.now {
+            // CRIU writes uninitialized memory as the thread ID of a zombie.
+            if let [only] = &mut process.threads[..] {
+                *only = process.pid;
+            }
+        }
+        Ok(tree)
     }
 }
 
@@ -133,6 +140,14 @@ mod tests {
             Records::<Core>::read(path.clone(), Kind::Core).unwrap().save_in(dir.path()).unwrap();
             assert_eq!(fs::read(&path).unwrap(), image);
         }
+    }
+
+    #[test]
+    fn the_thread_of_a_zombie_has_its_pid() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = |pid, threads| Pstree { pid, pgid: 7, sid: 5, threads, ..Pstree::default() };
+        file::write(&dir.path().join("pstree.img"), Kind::Pstree, &[process(7, vec![7, 8]), process(9, vec![0x6e75_1230])]).unwrap();
+        assert_eq!(crate::images::numbers_in(dir.path()).unwrap(), [5, 7, 8, 9].into());
     }
 
     #[test]
