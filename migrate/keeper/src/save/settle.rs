@@ -145,13 +145,21 @@ fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer
         leave(freezer, root)?;
         let is_shell = links.foreground.is_some() && record.roots.first() == Some(&root);
         words.extend(is_shell.then(|| "--shell".into()));
-        watcher.lend(move |lender| execute(lender, root, words, &streams, is_shell))??;
+        let discarded = !of_users() | pending_and_blocked(&folder.images(), root)?;
+        watcher.lend(move |lender| execute(lender, root, words, &streams, is_shell, discarded))??;
     }
     Ok(())
 }
 
-/// Makes a stub run a program, with no descriptors but those of `streams`.
-fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams: &[(Stream, i32)], is_shell: bool) -> Result<()> {
+/// Makes a stub run a program, with no descriptors but those of `streams`, and none of the `discarded` signals pending.
+fn execute(
+    lender: &mut Lender<'_>,
+    pid: i32,
+    mut words: Vec<OsString>,
+    streams: &[(Stream, i32)],
+    is_shell: bool,
+    discarded: u64,
+) -> Result<()> {
     let mut stub = lender.take(pid, Instant::now() + TIMEOUT)?;
     words.extend(lender.is_stopped(pid).then(|| "--stopped".into()));
     for fd in procfs::fds(pid)? {
@@ -162,7 +170,7 @@ fn execute(lender: &mut Lender<'_>, pid: i32, mut words: Vec<OsString>, streams:
     while stub.call(libc::SYS_wait4, &[u64::MAX, 0, libc::WNOHANG as u64])?.is_ok_and(|reaped| reaped > 0) {}
     let list = OWN_MEMORY.end - ARGUMENT_BYTES;
     // Signals that the job has blocked are in its images, and would kill the new program. The mask is followed by a timeout of zero.
-    sys::write_memory(pid, list, &[!of_users(), 0, 0].map(u64::to_ne_bytes).concat())?;
+    sys::write_memory(pid, list, &[discarded, 0, 0].map(u64::to_ne_bytes).concat())?;
     while stub.call(libc::SYS_rt_sigtimedwait, &[list, 0, list + 8, 8])?.is_ok() {}
     if let Some((_, terminal)) = streams.iter().find(|(stream, _)| *stream == Stream::Terminal && is_shell) {
         // The shell had given the foreground to its child. A terminal that has hung up refuses this.
