@@ -1,6 +1,6 @@
 //! Placed jobs that are executed at their destination: they start as they would at home, in seats that earlier jobs have left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -81,12 +81,21 @@ fn agents(bed: &Bed) -> BTreeSet<i32> {
 fn lab_jobs_take_over_environments_and_a_lock_a_kill_or_a_recall_touches_no_other_job() {
     let Some((bed, _)) = boot("reused", 2, &[]) else { return };
     let mut launcher = Launcher::start(&bed, "reused");
-    eventually("a job is executed without a new agent", || {
-        let before = agents(&bed);
-        launcher.await_more(&bed, 2);
-        let after = agents(&bed);
-        (after.is_subset(&before) && !after.is_empty()).then_some(()).ok_or_else(|| format!("{before:?}, then {after:?}"))
+    // Jobs that CRIU must move bring new agents at any time, so the number of agents says nothing.
+    let mut first_jobs = BTreeMap::new();
+    let mut has_second_job = |agent| {
+        let job = processes::descendants(agent).into_iter().find_map(|(pid, name)| (name == "placed").then_some(pid));
+        job.is_some_and(|job| *first_jobs.entry(agent).or_insert(job) != job)
+    };
+    let is_reused = (0..40).any(|_| {
+        let (before, mut is_reused) = (executed(&bed).len(), false);
+        eventually("a job is executed", || {
+            is_reused = agents(&bed).into_iter().any(&mut has_second_job);
+            (is_reused || executed(&bed).len() > before).then_some(()).ok_or_else(|| format!("only {before}"))
+        });
+        is_reused
     });
+    assert!(is_reused, "no agent has run two jobs: {first_jobs:?}");
     for order in ["lock", "wait"] {
         launcher.order(order);
         launcher.await_more(&bed, 6);
