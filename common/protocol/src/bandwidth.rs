@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_millis(15);
 /// Bytes per second to the other end, including encryption. The fastest block counts: a wait for a CPU only makes one slower.
 ///
 /// # Errors
-/// The stream fails, or the other node is too old to answer.
+/// The stream fails.
 pub async fn measure(mut stream: Stream) -> Result<f64> {
     frame::write_frame(&mut stream, &Opening::Bandwidth).await?;
     let (mut round_trip, mut best, mut long_blocks, zeros) = (Duration::MAX, 0.0_f64, 0, vec![0; 64 << 10]);

@@ -7,11 +7,10 @@
 //! | [`paging`] | `mosixd` or a shim, and the pagers and the lender of its node |
 //! | [`agent`] | a shim and the agent of a guest |
 //!
-//! [`attribute`], [`named_file`], [`network`], [`placement`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
+//! [`named_file`], [`network`], [`placement`], [`plan`] and [`shared_memory`] are parts of these messages. [`pace`] has the periodic timers of both programs.
 //! `mosixctl` talks to `mosixd` by `mosix_api::control`.
 
 pub mod agent;
-pub mod attribute;
 pub mod bandwidth;
 pub mod clock;
 pub mod keepalive;

@@ -6,8 +6,10 @@
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use antidote::{Mutex, MutexGuard};
 
 /// Maximum wait for one call.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -27,7 +29,7 @@ struct Stuck {
 
 fn stuck() -> MutexGuard<'static, Vec<Stuck>> {
     static STUCK: Mutex<Vec<Stuck>> = Mutex::new(Vec::new());
-    let mut all = STUCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = STUCK.lock();
     all.retain(|call| call.runs.strong_count() > 0);
     all
 }
@@ -71,7 +73,7 @@ thread_local! {
 }
 
 fn start(call: Call) -> io::Result<()> {
-    let queue_of = |worker: &Worker| worker.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let queue_of = |worker: &Worker| worker.lock().clone();
     // A copy of the sender keeps the thread waiting.
     let queue = match WORKER.with_borrow(|worker| worker.as_ref().and_then(queue_of)) {
         Some(queue) => queue,
@@ -83,7 +85,7 @@ fn start(call: Call) -> io::Result<()> {
                 while let Ok(call) = calls.recv_timeout(IDLE) {
                     call();
                 }
-                worker.lock().unwrap_or_else(PoisonError::into_inner).take();
+                worker.lock().take();
                 calls.into_iter().for_each(|call| call());
             };
             std::thread::Builder::new().name("patience".into()).spawn(serve).inspect_err(|_| drop(WORKER.take()))?;
@@ -118,7 +120,7 @@ mod tests {
         std::thread::scope(|scope| {
             for number in 0..MAX_STUCK {
                 let blocked = blocked.clone();
-                scope.spawn(move || within(&format!("file {number}"), || 2000, move || Ok(blocked.lock().unwrap().recv())).unwrap_err());
+                scope.spawn(move || within(&format!("file {number}"), || 2000, move || Ok(blocked.lock().recv())).unwrap_err());
             }
         });
         assert_eq!([2000, 2001].map(|uid| within("further", || uid, || Ok(())).is_ok()), [false, true]);

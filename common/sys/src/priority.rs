@@ -4,7 +4,8 @@
 //! `SCHED_RESET_ON_FORK` keeps children and new threads from inheriting the priority. A failure only costs time, so it is ignored.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use antidote::{Mutex, MutexGuard};
 
 use crate::procfs;
 use crate::time_slice::{RESET_ON_FORK, get, set};
@@ -90,7 +91,7 @@ pub fn extend_to(child: i32) {
 }
 
 fn state() -> MutexGuard<'static, State> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+    STATE.lock()
 }
 
 fn raise(thread: i32) -> Option<(i32, u64)> {

@@ -16,9 +16,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
+use mosix_api::stored::cluster::Member;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::version::TLS13;
@@ -33,7 +35,7 @@ use tokio_rustls::{StartHandshake, TlsConnector};
 use crate::attempts::Attempts;
 use crate::cluster::admit::{Applicant, JoinRequest, Welcome, admit};
 use crate::cluster::tokens::{fingerprint, is_open, now_s};
-use crate::cluster::{self, ClusterError, Member, Refusal, Token};
+use crate::cluster::{self, ClusterError, Refusal, Token};
 use crate::frame::{self, FrameError};
 use crate::transport::Transport;
 
@@ -148,7 +150,7 @@ impl Door {
     }
 
     async fn decide(&self, from: IpAddr, request: JoinRequest) -> Result<Result<(Member, Welcome), Refusal>, ClusterError> {
-        let attempts = || self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        let attempts = || self.attempts.lock();
         if !attempts().may_try(from, Instant::now()) {
             return Ok(Err(Refusal::TooMany));
         }

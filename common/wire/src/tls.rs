@@ -11,10 +11,11 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use antidote::Mutex;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{Acceptor, WebPkiClientVerifier};
@@ -193,7 +194,7 @@ impl Tls {
 
     /// Those with this node's present key.
     fn ends(&self) -> (TlsConnector, TlsAcceptor) {
-        let mut ends = self.ends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ends = self.ends.lock();
         if let Some(Ok(new)) = ends.source.reload().as_ref().map(Ends::new) {
             *ends = new;
         }

@@ -6,7 +6,8 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use mosix_api::output::{self as answer, KeyReplaced, NodeRole, Roles};
 use mosix_api::procedure::ReplaceKey;
-use mosix_wire::cluster::{self, Ids};
+use mosix_api::stored::cluster::{Ids, Role};
+use mosix_wire::cluster;
 
 use crate::client::Client;
 use crate::format::clean;
@@ -59,7 +60,7 @@ pub(crate) fn list(dir: &Path, output: Output) -> Result<()> {
     let members = cluster::members(dir)?;
     cluster::signature_warning(dir).iter().for_each(|warning| eprintln!("mosixctl: warning: {}", clean(warning)));
     let roles: Vec<_> = members.iter().map(|member| (member.name.as_str(), members.role(&member.name))).collect();
-    let shown = |role: &cluster::Role| answer::Role { sends: role.sends.to_string(), holds: role.holds.to_string() };
+    let shown = |role: &Role| answer::Role { sends: role.sends.to_string(), holds: role.holds.to_string() };
     let nodes = roles.iter().map(|(name, role)| NodeRole { name: (*name).to_owned(), role: shown(role) }).collect();
     output.print(&Roles { default: shown(members.default_role()), nodes, weights: members.weights() }, || {
         let mut table = show::table(&["NODE", "SENDS", "HOLDS"]);

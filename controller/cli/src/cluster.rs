@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use mosix_api::output::{Bundled, Created, Initialized, Invitation, Joined, MemberRow, TokenRow};
+use mosix_api::stored::cluster::Member;
 use mosix_wire::cluster;
 
 use crate::client::Client;
@@ -179,7 +180,7 @@ fn create(address: Option<IpAddr>, node: &NodeOptions, token: &TokenOptions, cli
     })
 }
 
-fn member_row(cluster::Member { name, id, address, also }: &cluster::Member) -> MemberRow {
+fn member_row(Member { name, id, address, also }: &Member) -> MemberRow {
     MemberRow { name: name.clone(), id: *id, address: *address, also: also.clone() }
 }
 

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_api::control::{Moved, Reply, Request};
+use mosix_api::job_calls::Start;
 use mosix_api::jobs::Bytes;
 use mosix_api::output::Started;
-use mosix_keeper::launch::Start;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;

@@ -6,7 +6,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use mosix_api::control::{Check, Downtime, GuestRow, Health, Moved, NodeRow, Paging, ProcessRow, Stats};
 use mosix_api::metrics::{Kind, METRICS, Metric};
 use mosix_api::output::{Cluster, MetricRow};
-use mosix_wire::cluster::TokenRow;
+use mosix_api::stored::cluster::TokenRow;
 
 use crate::format::{bytes, clean, milliseconds, seconds};
 

@@ -7,15 +7,14 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use mosix_api::stored::node::{Lent, VERSION};
 use mosix_api::users::Loan;
 use mosix_config::Config;
 use mosix_sys::bookings::{self, Booking};
-use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::state_file;
 
-const VERSION: u32 = 1;
 /// Between two bookings of a running guest.
 const INTERVAL: Duration = Duration::from_secs(300);
 const HOUR_S: u64 = 3600;
@@ -28,52 +27,41 @@ const MAX_ROWS: usize = 20_000;
 /// Start and length in seconds, user, home.
 type Key = (u64, u64, u32, String);
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Record {
-    version: u32,
-    /// Length and hash of the spool file that was folded last, in case a crash has kept it from being emptied.
-    folded: (usize, u64),
-    /// The fields of a [`Key`], and CPU time in µs.
-    rows: Vec<(u64, u64, u32, String, u64)>,
+fn fold(record: &mut Lent, spool: &str, now_s: u64) {
+    let hash = |text: &str| {
+        let mut hasher = DefaultHasher::new();
+        text.hash(&mut hasher);
+        hasher.finish()
+    };
+    let known = spool.get(..record.folded.0).filter(|start| hash(start) == record.folded.1).map_or(0, str::len);
+    let new = spool[known..].lines().filter_map(Booking::parse);
+    record.rows.extend(new.map(|it| (it.time_s - it.time_s % HOUR_S, HOUR_S, it.uid, it.home, it.cpu_us)));
+    merge(record, now_s.saturating_sub(HOURLY_S));
+    if record.rows.len() > MAX_ROWS {
+        merge(record, u64::MAX);
+    }
+    record.rows.drain(..record.rows.len().saturating_sub(MAX_ROWS));
+    (record.version, record.folded) = (VERSION, (spool.len(), hash(spool)));
 }
 
-impl Record {
-    fn fold(&mut self, spool: &str, now_s: u64) {
-        let hash = |text: &str| {
-            let mut hasher = DefaultHasher::new();
-            text.hash(&mut hasher);
-            hasher.finish()
-        };
-        let known = spool.get(..self.folded.0).filter(|start| hash(start) == self.folded.1).map_or(0, str::len);
-        let new = spool[known..].lines().filter_map(Booking::parse);
-        self.rows.extend(new.map(|it| (it.time_s - it.time_s % HOUR_S, HOUR_S, it.uid, it.home, it.cpu_us)));
-        self.merge(now_s.saturating_sub(HOURLY_S));
-        if self.rows.len() > MAX_ROWS {
-            self.merge(u64::MAX);
-        }
-        self.rows.drain(..self.rows.len().saturating_sub(MAX_ROWS));
-        (self.version, self.folded) = (VERSION, (spool.len(), hash(spool)));
+/// Leaves one row for each key, oldest first, and makes days of the hours before `hourly_from_s`.
+fn merge(record: &mut Lent, hourly_from_s: u64) {
+    let mut sums = BTreeMap::<Key, u64>::new();
+    for (start_s, length_s, uid, home, cpu_us) in record.rows.drain(..) {
+        let length_s = if start_s < hourly_from_s { DAY_S } else { length_s.max(1) };
+        *sums.entry((start_s - start_s % length_s, length_s, uid, home)).or_default() += cpu_us;
     }
+    record.rows = sums.into_iter().map(|((start_s, length_s, uid, home), cpu_us)| (start_s, length_s, uid, home, cpu_us)).collect();
+}
 
-    /// Leaves one row for each key, oldest first, and makes days of the hours before `hourly_from_s`.
-    fn merge(&mut self, hourly_from_s: u64) {
-        let mut sums = BTreeMap::<Key, u64>::new();
-        for (start_s, length_s, uid, home, cpu_us) in self.rows.drain(..) {
-            let length_s = if start_s < hourly_from_s { DAY_S } else { length_s.max(1) };
-            *sums.entry((start_s - start_s % length_s, length_s, uid, home)).or_default() += cpu_us;
-        }
-        self.rows = sums.into_iter().map(|((start_s, length_s, uid, home), cpu_us)| (start_s, length_s, uid, home, cpu_us)).collect();
+fn loans(record: &Lent, node: &str, since_s: u64) -> Vec<Loan> {
+    let mut loans = BTreeMap::<_, Loan>::new();
+    for (_, _, uid, home, cpu_us) in record.rows.iter().filter(|(start_s, length_s, ..)| start_s + length_s > since_s) {
+        let loan = loans.entry((uid, home)).or_default();
+        (loan.uid, loan.home, loan.node) = (*uid, home.clone(), node.to_owned());
+        loan.cpu_s += *cpu_us as f64 / 1e6;
     }
-
-    fn loans(&self, node: &str, since_s: u64) -> Vec<Loan> {
-        let mut loans = BTreeMap::<_, Loan>::new();
-        for (_, _, uid, home, cpu_us) in self.rows.iter().filter(|(start_s, length_s, ..)| start_s + length_s > since_s) {
-            let loan = loans.entry((uid, home)).or_default();
-            (loan.uid, loan.home, loan.node) = (*uid, home.clone(), node.to_owned());
-            loan.cpu_s += *cpu_us as f64 / 1e6;
-        }
-        loans.into_values().collect()
-    }
+    loans.into_values().collect()
 }
 
 /// The places of this node's record.
@@ -93,7 +81,7 @@ impl Lending {
 
     pub(crate) async fn loans(&self, since_s: u64) -> Result<Vec<Loan>> {
         let own = self.clone();
-        spawn_blocking(move || own.update().and_then(|()| Ok(own.load()?.loans(&own.node, since_s)))).await?
+        spawn_blocking(move || own.update().and_then(|()| Ok(loans(&own.load()?, &own.node, since_s)))).await?
     }
 
     /// Updates the record for as long as the daemon lives.
@@ -111,7 +99,7 @@ impl Lending {
         }
     }
 
-    fn load(&self) -> Result<Record> {
+    fn load(&self) -> Result<Lent> {
         let damaged = || format!("{} is damaged: repair or delete it", self.file.display());
         Ok(state_file::load(&self.file, VERSION).with_context(damaged)?.unwrap_or_default())
     }
@@ -128,7 +116,7 @@ impl Lending {
         let (mut spool, mut text) = (bookings::lock(&self.spool)?, String::new());
         spool.read_to_string(&mut text)?;
         let mut record = self.load()?;
-        record.fold(&text, UNIX_EPOCH.elapsed()?.as_secs());
+        fold(&mut record, &text, UNIX_EPOCH.elapsed()?.as_secs());
         state_file::save(&self.file, &record)?;
         Ok(spool.set_len(0)?)
     }
@@ -138,15 +126,15 @@ impl Lending {
 mod tests {
     use super::*;
 
-    fn seconds(record: &Record, since_s: u64) -> Vec<f64> {
-        record.loans("ws1", since_s).iter().map(|loan| loan.cpu_s).collect()
+    fn seconds(record: &Lent, since_s: u64) -> Vec<f64> {
+        loans(record, "ws1", since_s).iter().map(|loan| loan.cpu_s).collect()
     }
 
     #[test]
     fn a_spool_that_a_crash_has_left_counts_once() {
-        let (mut record, first) = (Record::default(), "100 2000000 7 ws2\n7300 1000000 7 ws2\n");
-        record.fold(first, 8000);
-        record.fold(&format!("{first}7400 500000 8 ws2\n7500 1"), 8000);
+        let (mut record, first) = (Lent::default(), "100 2000000 7 ws2\n7300 1000000 7 ws2\n");
+        fold(&mut record, first, 8000);
+        fold(&mut record, &format!("{first}7400 500000 8 ws2\n7500 1"), 8000);
         assert_eq!([0, 7201].map(|since_s| seconds(&record, since_s)), [[3.0, 0.5], [1.0, 0.5]]);
     }
 
@@ -155,11 +143,11 @@ mod tests {
         let spool = |users: u64| {
             (0..48 * users).map(|line| format!("{} 1000000 {} ws2\n", line / users * HOUR_S, line % users)).collect::<String>()
         };
-        let mut record = Record::default();
-        record.fold(&spool(500), 2 * DAY_S);
+        let mut record = Lent::default();
+        fold(&mut record, &spool(500), 2 * DAY_S);
         assert_eq!((record.rows.len(), seconds(&record, 0)), (1000, vec![48.0; 500]));
         record.rows.extend((0..2 * MAX_ROWS as u32).map(|uid| (u32::MAX.into(), DAY_S, u32::MAX - uid, "w".repeat(63), u64::MAX >> 20)));
-        record.fold("", 2 * DAY_S);
+        fold(&mut record, "", 2 * DAY_S);
         assert!(record.rows.len() == MAX_ROWS && serde_json::to_vec_pretty(&record).unwrap().len() <= 4 << 20);
     }
 }

@@ -1,10 +1,11 @@
 //! JSON files that outlive the daemon, and are replaced as a whole.
 
 use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use mosix_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -42,16 +43,7 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path, version: u32) -> Result<Opt
 /// # Errors
 /// The disk is full, or cannot be written.
 pub(crate) fn save(path: &Path, content: &impl Serialize) -> Result<()> {
-    let new = path.with_extension("new");
-    let text = serde_json::to_vec_pretty(content)?;
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        std::fs::rename(&new, path)?;
-        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    durable::replace(path, &serde_json::to_vec_pretty(content)?).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// This run of the machine, to which process numbers belong.

@@ -62,7 +62,7 @@ impl Bandwidths {
     }
 }
 
-/// Measures the link to a node, and returns its bytes per second. `None`: the node does not answer, or is too old.
+/// Measures the link to a node, and returns its bytes per second. `None`: the node does not answer.
 pub async fn measure(scheduler: &Scheduler, node: NodeId) -> Option<f64> {
     let (name, limit) = (scheduler.node.name_of(node), scheduler.node.config.connect_timeout());
     let measuring = async { mosix_protocol::bandwidth::measure(scheduler.node.tls.connect(&name, limit).await?).await };

@@ -1,9 +1,10 @@
 //! The CPU features that this node's processes need. Those with a baseline can need fewer than the node has.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use mosix_attributes::cpu;
 use mosix_eligibility::facts;
 use mosix_policy::{Features, NodeId};
@@ -33,14 +34,14 @@ impl Baselines {
         if common(scheduler).covers(own) {
             return own;
         }
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if Arc::strong_count(&self.0) == 1 {
             state.asked.insert(pid, own);
             if state.examined.is_none_or(|then| then.elapsed() >= INTERVAL) {
                 let (shared, mut asked) = (self.0.clone(), std::mem::take(&mut state.asked));
                 spawn_blocking(move || {
                     asked.iter_mut().for_each(|(pid, needs)| *needs = of_tree(*pid, own));
-                    let mut state = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut state = shared.lock();
                     (state.known, state.examined) = (asked, Some(Instant::now()));
                 });
             }

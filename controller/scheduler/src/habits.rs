@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::fs::{read_dir, read_link, read_to_string};
 use std::time::{Duration, Instant};
 
+use mosix_api::stored::layout::Descriptor;
 use mosix_eligibility::calls::{self, Decision};
-use mosix_eligibility::eligible::{ChannelKind, Descriptor, Plan};
+use mosix_eligibility::eligible::{ChannelKind, Plan};
 use mosix_sys::procfs::{self, Stat};
 
 use crate::phases::calls;

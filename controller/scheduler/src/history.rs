@@ -1,10 +1,11 @@
 //! The moves of this home's processes. A shim forgets a process that it has rebuilt at home, and without its history it would leave again at once.
 
+use mosix_api::stored::node::Process;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::Scheduler;
-use crate::process::Process;
+use crate::process;
 
 /// By PID. An entry is removed when its process has exited.
 #[derive(Debug, Default)]
@@ -41,7 +42,7 @@ impl Scheduler {
 
 pub(crate) fn moved(scheduler: &Scheduler, pid: i32, move_s: f64) {
     let work_s = scheduler.migrator.processes().get(&pid).map_or(0.0, |process| process.work_s);
-    let (Some(process), since) = (Process::with_pid(pid), Instant::now()) else { return };
+    let (Some(process), since) = (process::with_pid(pid), Instant::now()) else { return };
     let all = &mut scheduler.results.borrow_mut().histories.0;
     let history = all.entry(pid).or_insert(History { process, moves: 0, since, restless: 0.0, work_s: 0.0, last: (0.0, 0.0) });
     history.restless = scheduler.params.restless(history.restless, history.since.elapsed().as_secs_f64()) + 1.0;
@@ -58,7 +59,7 @@ pub(crate) fn heard(scheduler: &Scheduler, pid: i32) {
 /// Forgets all about a process that has no stub, unless it has come home and lives.
 pub(crate) fn forget_if_ended(scheduler: &Scheduler, pid: i32) {
     let mut results = scheduler.results.borrow_mut();
-    if !results.histories.of(pid).is_some_and(|history| history.process.lives()) {
+    if !results.histories.of(pid).is_some_and(|history| process::lives(&history.process)) {
         results.histories.0.remove(&pid);
         results.end(pid);
     }

@@ -1,41 +1,20 @@
 //! Information about a local process from `/proc`.
 
+use mosix_api::stored::node::Process;
 use mosix_sys::procfs::{Stat, number, text};
-use serde::{Deserialize, Serialize};
 
 /// Length of a clock tick, the unit of times in `/proc`.
 const TICK_NS: u64 = 10_000_000;
-/// Tolerance for comparing start times: the probe's are more precise than those in `/proc`.
-const SAME_START_NS: u64 = 2 * TICK_NS;
-
-/// Identity of a process that stays unique when its pid is reused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
-    /// Process ID.
-    pub pid: u32,
-    /// Start time, since boot.
-    pub started_ns: u64,
-    /// Command name, for display.
-    pub name: String,
+/// The process that currently has this pid.
+pub fn with_pid(pid: i32) -> Option<Process> {
+    let stat = Stat::read(pid).ok()?;
+    Some(Process { pid: pid.unsigned_abs(), started_ns: stat.start_ticks()? * TICK_NS, name: stat.name().to_owned() })
 }
 
-impl Process {
-    /// The process that currently has this pid.
-    pub fn with_pid(pid: i32) -> Option<Self> {
-        let stat = Stat::read(pid).ok()?;
-        Some(Self { pid: pid.unsigned_abs(), started_ns: stat.start_ticks()? * TICK_NS, name: stat.name().to_owned() })
-    }
-
-    /// Whether this pid and start time identify the same process.
-    pub fn is(&self, pid: u32, started_ns: u64) -> bool {
-        self.pid == pid && self.started_ns.abs_diff(started_ns) < SAME_START_NS
-    }
-
-    /// Whether the process still exists and is not a zombie.
-    pub fn lives(&self) -> bool {
-        let pid = self.pid.cast_signed();
-        Self::with_pid(pid).as_ref() == Some(self) && Stat::read(pid).is_ok_and(|stat| !stat.has_exited())
-    }
+/// Whether the process still exists and is not a zombie.
+pub fn lives(process: &Process) -> bool {
+    let pid = process.pid.cast_signed();
+    with_pid(pid).as_ref() == Some(process) && Stat::read(pid).is_ok_and(|stat| !stat.has_exited())
 }
 
 /// CPU time of a process and of its children that have ended, in seconds.

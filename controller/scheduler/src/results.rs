@@ -235,7 +235,7 @@ impl Trial {
             self.baseline = Some(begin);
             return false;
         };
-        // The report is about another change. Compare for equality, because the work that an older holder reports decreases when a child exits.
+        // The report is about another change.
         if reported == baseline.last {
             return false;
         }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 
-pub use mosix_protocol::attribute::{Attribute, Limit, Scheduling};
+pub use mosix_api::stored::attribute::{Attribute, Limit, Scheduling};
 
 use crate::{Cpus, own, sys};
 

@@ -9,8 +9,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use antidote::{Mutex, MutexGuard};
 use mosix_protocol::agent::Usage;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
@@ -138,7 +139,7 @@ impl Group {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Sets the terms on which the processes leave their home.

@@ -6,7 +6,9 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
+
+use antidote::Mutex;
 
 use crate::Criu;
 use crate::swrk::CriuError;
@@ -99,7 +101,7 @@ impl Criu {
             std::fs::metadata(&self.path).ok().map(|meta| (meta.dev(), meta.ino(), meta.size(), meta.ctime(), meta.ctime_nsec()));
         let known = KNOWN.get_or_init(Mutex::default);
         if let Some(identity) = identity {
-            let known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let known = known.lock();
             if let Some((_, missing)) = known.get(&self.path).filter(|(seen, _)| *seen == identity) {
                 return Ok(missing.clone());
             }
@@ -108,7 +110,7 @@ impl Criu {
         let listed = text.lines().find_map(|line| line.strip_prefix("Patches:")).unwrap_or_default();
         let missing: Missing = NAMES.into_iter().filter(|name| !listed.split_whitespace().any(|has| has == *name)).collect();
         if let Some(identity) = identity {
-            known.lock().unwrap_or_else(PoisonError::into_inner).insert(self.path.clone(), (identity, missing.clone()));
+            known.lock().insert(self.path.clone(), (identity, missing.clone()));
         }
         Ok(missing)
     }

@@ -1,8 +1,9 @@
 //! Groups that can move, but might notice it later. Balancing and draining leave them at home; a user may still move them.
 
+use mosix_api::stored::layout::Descriptor;
 use mosix_sys::{park, procfs};
 
-use crate::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use crate::eligible::{Channel, ChannelKind, Plan};
 use crate::facts::Facts;
 use crate::{batch, inexact, measured};
 

@@ -24,7 +24,6 @@ pub mod launch;
 pub mod layout;
 pub mod links;
 mod place;
-pub mod queries;
 pub mod restorer;
 pub mod results;
 pub mod rights;

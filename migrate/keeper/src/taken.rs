@@ -12,66 +12,18 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use crate::copy::{Bundle, History, Manifest, Rule, Tree, User};
 use anyhow::{Context, Result, ensure};
 use mosix_api::jobs::Taken;
-use mosix_api::procedure::Procedure;
+use mosix_api::stored::archive::{Archive, Backing, Owner};
+use mosix_api::stored::job::Record;
+use mosix_api::stored::manifest::{History, Manifest};
+use mosix_sys::durable::publish;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
-use crate::archive::{self, Archive, Owner};
-use crate::layout::Layout;
-use crate::results::Results;
-use crate::store::{Folder, Record};
-
-/// Reports that a download is unpacked and on disk.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Fetched {
-    /// The job's name.
-    pub job: String,
-    /// The token of the downloads.
-    pub token: u64,
-    /// The directories, each with whether its copy was checked against a manifest, not against timestamps.
-    pub directories: Vec<(PathBuf, bool)>,
-}
-
-impl Procedure for Fetched {
-    const NAME: &'static str = "fetched";
-    type Output = ();
-}
-
-/// Removes an ended job even if it has unfetched results. Returns their directories, which stay.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ForceRemove {
-    /// The job's name.
-    pub job: String,
-}
-
-impl ForceRemove {
-    /// For the job with this name.
-    pub fn new(job: &str) -> Self {
-        Self { job: job.to_owned() }
-    }
-}
-
-impl Procedure for ForceRemove {
-    const NAME: &'static str = "force-remove";
-    type Output = Vec<PathBuf>;
-}
-
-/// Whether the files of a directory exist elsewhere.
-#[derive(Debug, Default, Serialize, Deserialize)]
-enum Backing {
-    /// This is their only copy.
-    #[default]
-    None,
-    /// This is the original, or it was fetched without proof. The job may be removed, but the directory stays.
-    Assumed,
-    /// These files are on disk elsewhere.
-    Verified(Manifest),
-    /// The copy is gone, and whatever has its path is not the job's.
-    Removed,
-}
+use crate::copy::{self, Bundle, Rule, Tree, User};
+use crate::store::Folder;
+use crate::{archive, layout, results};
 
 /// One directory of a job on this node.
 #[derive(Debug, Clone, Copy)]
@@ -122,10 +74,10 @@ impl<'a> Directory<'a> {
     /// Unpacks the version in the images on `node`: into the original if that is here, and otherwise into a vacant place. Returns warnings.
     pub fn receive(self, node: &str) -> Result<Vec<String>> {
         let Some((archive, file)) = self.saved()? else {
-            let is_inside_another = Layout::load(self.folder)?.archived().iter().any(|outer| self.path().starts_with(outer));
+            let is_inside_another = layout::load(self.folder)?.archived().iter().any(|outer| self.path().starts_with(outer));
             return self.set_backing(if is_inside_another { &Backing::None } else { &Backing::Removed }).map(|()| Vec::new());
         };
-        let mut bundle = archive.open(self.owner(), &file)?;
+        let mut bundle = archive::open_bundle(&archive, self.owner(), &file)?;
         let mut history: History = load(&self.image("history"))?.unwrap_or_default();
         bundle.set_history(history.clone());
         // Nodes that share an empty directory cannot tell that from its contents.
@@ -139,12 +91,12 @@ impl<'a> Directory<'a> {
         if !is_original {
             store(&self.image("undo"), bundle.manifest())?;
         }
-        let outcome = archive.apply(self.owner(), &bundle, rule)?;
+        let outcome = archive::apply(&archive, self.owner(), &bundle, rule)?;
         if self.is_from(node) {
             history = History::default();
             history.groups.clone_from(&bundle.history().groups);
         } else {
-            archive.user(self.owner()).run(|| history.record_arrival(bundle.manifest(), &self.tree()))?;
+            archive::user(&archive, self.owner()).run(|| copy::record_arrival(&mut history, bundle.manifest(), &self.tree()))?;
         }
         store(&self.file("history"), &history)?;
         self.set_backing(if is_original { &Backing::Assumed } else { &Backing::None })?;
@@ -157,7 +109,7 @@ impl<'a> Directory<'a> {
         if let Some(manifest) = load::<Manifest>(&self.image("undo"))?
             && let Some((archive, _)) = self.saved()?
         {
-            archive.user(self.owner()).run(|| crate::copy::remove(&self.tree(), &manifest))?;
+            archive::user(&archive, self.owner()).run(|| copy::remove(&self.tree(), &manifest))?;
         }
         Ok(())
     }
@@ -172,7 +124,7 @@ impl<'a> Directory<'a> {
         let history = self.history()?;
         let user = User::new(self.owner(), history.groups.as_deref());
         let file = File::create(to)?;
-        let bundle = user.run(|| crate::copy::pack(&self.tree(), history, file, limit))?;
+        let bundle = user.run(|| copy::pack(&self.tree(), history, file, limit))?;
         store(&self.file("download"), &(token, bundle.manifest()))
     }
 
@@ -208,7 +160,7 @@ impl<'a> Directory<'a> {
     pub fn remove_if_redundant(self) -> Result<()> {
         if let Backing::Verified(manifest) = self.backing()?
             && !crate::copy::is_in_use(self.path())
-            && self.user()?.run(|| crate::copy::remove(&self.tree(), &manifest))?
+            && self.user()?.run(|| copy::remove(&self.tree(), &manifest))?
         {
             self.set_backing(&Backing::Removed)?;
         }
@@ -226,7 +178,7 @@ impl<'a> Directory<'a> {
 
     /// Whether the job's directories are only in its saved [`Results`].
     pub fn awaits_restore(self) -> Result<bool> {
-        Ok(Results::load(self.folder)?.is_some_and(|results| results.has_rebooted()))
+        Ok(results::load(self.folder)?.is_some_and(|results| results::has_rebooted(&results)))
     }
 
     pub(crate) fn is_removed(self) -> bool {
@@ -235,11 +187,11 @@ impl<'a> Directory<'a> {
 
     /// Describes the directory as it is now.
     pub(crate) fn archive(self) -> Result<Archive> {
-        Ok(Archive::of(self.path())?.with_groups(self.history()?.groups))
+        Ok(Archive { groups: self.history()?.groups, ..archive::describe(self.path())? })
     }
 
     fn saved(self) -> Result<Option<(Archive, PathBuf)>> {
-        let found = Layout::load(self.folder)?.archives.into_iter().enumerate().find(|(_, archive)| archive.path == self.path());
+        let found = layout::load(self.folder)?.archives.into_iter().enumerate().find(|(_, archive)| archive.path == self.path());
         Ok(found.map(|(index, archive)| (archive, archive::file_in(&self.folder.images(), index))))
     }
 
@@ -299,9 +251,7 @@ fn store(path: &Path, value: &impl Serialize) -> Result<()> {
         }
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(&postcard::to_stdvec(value)?)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        anyhow::Ok(File::open(dir)?.sync_all()?)
+        anyhow::Ok(publish(file.path(), path)?)
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }

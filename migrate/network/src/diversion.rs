@@ -3,10 +3,11 @@
 use std::io;
 use std::iter;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use aya::programs::tc::SchedClassifierLink;
 use mosix_ebpf::steering::gate;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -164,7 +165,7 @@ impl Diversion {
     }
 
     fn ports(&self) -> MutexGuard<'_, GroupPorts> {
-        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ports.lock()
     }
 
     fn with_ports<T>(&self, change: impl FnOnce(&mut GroupPorts, &mut Table) -> T) -> T {
@@ -213,10 +214,10 @@ impl Diversion {
 
 impl End for Near<'_> {
     fn tell(&self, to: &mut Vec<u8>) {
-        if let Some(answer) = self.answer.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(answer) = self.answer.lock().take() {
             wire::put(&answer, to);
         }
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.lock();
         // Before, its own ports would be among them.
         if !self.diversion.is_away.load(Ordering::Relaxed) || told.at.is_some_and(|at| at.elapsed() < LOOK) {
             return;
@@ -261,7 +262,7 @@ impl End for Near<'_> {
                 flow.key().and_then(|socket| self.diversion.steering.state().table.spoke(&socket, self.diversion.group))
             }
             Note::Where { flow } => {
-                *self.answer.lock().unwrap_or_else(PoisonError::into_inner) = self.diversion.find(flow);
+                *self.answer.lock() = self.diversion.find(flow);
                 Ok(())
             }
             Note::Shut { .. } | Note::Taken { .. } | Note::There { .. } | Note::Beat | Note::Leave | Note::Lane(_) | Note::Moved(_) => {

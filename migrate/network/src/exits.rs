@@ -11,9 +11,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use mosix_ebpf::steering::{Address, Socket};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -231,7 +232,7 @@ impl Exits {
     }
 
     fn ways(&self) -> MutexGuard<'_, Ways> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ways.lock()
     }
 }
 
@@ -304,7 +305,7 @@ impl Outbox {
     }
 
     fn frames(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.frames.lock().unwrap_or_else(PoisonError::into_inner)
+        self.frames.lock()
     }
 }
 

@@ -9,10 +9,11 @@ use std::convert::Infallible;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use antidote::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -63,7 +64,7 @@ impl Trust {
     }
 
     fn state(&self) -> MutexGuard<'_, Option<Result<(), String>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes.lock()
     }
 }
 
@@ -177,11 +178,11 @@ impl Fast {
 
     /// Appends it.
     pub(crate) fn tell(&self, to: &mut Vec<u8>) {
-        to.append(&mut self.said.lock().unwrap_or_else(PoisonError::into_inner));
+        to.append(&mut self.said.lock());
     }
 
     fn say(&self, word: Word) {
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut said = self.said.lock();
         // If the stream is stuck, no more need be said.
         if said.len() < MOST_BYTES {
             wire::put(&Note::Lane(word), &mut said);
@@ -190,7 +191,7 @@ impl Fast {
     }
 
     fn lane(&self) -> MutexGuard<'_, Option<Lane>> {
-        self.lane.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lane.lock()
     }
 
     /// Lays this end. An error says why there is none.

@@ -8,10 +8,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
 use aya::programs::tc::SchedClassifierLink;
@@ -130,7 +131,7 @@ impl Identity {
         let deadline = Instant::now() + LAST_WORDS;
         let mut rest = self.unfinished()?;
         rest.truncate(MAX_FLOWS);
-        *self.rest.lock().unwrap_or_else(PoisonError::into_inner) = Some(rest);
+        *self.rest.lock() = Some(rest);
         valve.wake();
         while !self.unfinished()?.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(LAST_WORDS_LOOK).await;
@@ -165,7 +166,7 @@ impl Identity {
     }
 
     fn events(&self) -> MutexGuard<'_, Events> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+        self.events.lock()
     }
 }
 
@@ -199,7 +200,7 @@ impl End for Identity {
         if let Some(flow) = self.exits.question() {
             wire::put(&Note::Where { flow }, to);
         }
-        if let Some(rest) = self.rest.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(rest) = self.rest.lock().take() {
             wire::put(&Note::Ended { rest }, to);
         }
     }
@@ -207,7 +208,7 @@ impl End for Identity {
     fn hear(&self, note: Note) {
         match note {
             Note::Taken { flows } => {
-                if let Err(error) = self.taken.lock().unwrap_or_else(PoisonError::into_inner).set(&flows) {
+                if let Err(error) = self.taken.lock().set(&flows) {
                     tracing::warn!("a guest may bind ports that are taken at home: {error}");
                 }
             }

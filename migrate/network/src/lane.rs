@@ -9,11 +9,12 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use aya::Ebpf;
 use aya::maps::{self, MapData};
 use aya::programs::TcAttachType;
@@ -94,7 +95,7 @@ impl Lanes {
     }
 
     fn attach(&self, tap: &str, device: &Vxlan) -> Result<SchedClassifierLink, NetworkError> {
-        let mut programs = self.0.programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut programs = self.0.programs.lock();
         if let Some(programs) = &mut *programs {
             return programs::attach(&mut programs.ebpf, ALIGHT, device.name(), TcAttachType::Ingress);
         }
@@ -120,7 +121,7 @@ impl Lanes {
     }
 
     fn tables(&self) -> MutexGuard<'_, Option<Tables>> {
-        self.0.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.tables.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Loading BPF programs, and attaching them to interfaces.
 
 use std::io::ErrorKind;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
+use antidote::Mutex;
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader};
@@ -28,7 +29,7 @@ const MOST_REPEATS: u32 = 20;
 
 /// Loads an object and those of its programs that look at packets.
 pub(crate) fn load(object: &[u8], names: &[&str]) -> Result<Ebpf, NetworkError> {
-    let mut ebpf = LOADER.lock().unwrap_or_else(PoisonError::into_inner).load(object).map_err(NetworkError::bpf("loading them"))?;
+    let mut ebpf = LOADER.lock().load(object).map_err(NetworkError::bpf("loading them"))?;
     for name in names {
         let program = classifier(&mut ebpf, name)?;
         verified(|| program.load())?;

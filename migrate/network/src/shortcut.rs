@@ -7,9 +7,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use aya::programs::tc::SchedClassifierLink;
 use mosix_ebpf::steering::{Address, ENTRANCE, Socket, gate};
 use nix::sys::socket::SockaddrStorage;
@@ -159,13 +160,13 @@ impl Shortcut {
     }
 
     fn connections(&self) -> MutexGuard<'_, HashMap<Socket, Stage>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 }
 
 impl End for Peer<'_> {
     fn tell(&self, to: &mut Vec<u8>) {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.lock();
         if told.elapsed() >= LOOK {
             *told = Instant::now();
             wire::put(&Note::Beat, to);

@@ -5,9 +5,10 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use antidote::{Mutex, MutexGuard};
 use aya::programs::TcAttachType;
 use mosix_ebpf::steering::{DIVERT, DIVERT_PLAIN, EMERGE, ENTER};
 
@@ -160,11 +161,11 @@ impl Steering {
     }
 
     pub(crate) fn hooks(&self) -> MutexGuard<'_, Hooks> {
-        self.0.hooks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.hooks.lock()
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 }
 

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use antidote::{Mutex, MutexGuard};
 
 use crate::{NetworkError, lane::Lanes, link::Links, sys};
 
@@ -64,7 +65,7 @@ impl Tap {
 
     /// What was kept back.
     pub(crate) fn kept(&self) -> MutexGuard<'_, VecDeque<Vec<u8>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     /// Gives a frame to the kernel, as if it had come in there.

@@ -1,8 +1,9 @@
 //! Memory in the stubs that receives pages while the guest still runs.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::{Mutex, MutexGuard};
 use mosix_criu::Region;
 use mosix_stub::Watcher;
 use mosix_sys::tracee::Injector;
@@ -24,7 +25,7 @@ impl Windows {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Region>> {
-        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.regions.lock()
     }
 
     /// Those that are mapped.

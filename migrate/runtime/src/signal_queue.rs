@@ -2,9 +2,9 @@
 //! and real-time signals are limited, as in the kernel.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use antidote::Mutex;
 use mosix_stub::StubEvent;
 use mosix_sys::procfs::status;
 use nix::unistd::{Pid, getpgid};
@@ -29,7 +29,7 @@ pub struct SignalQueue {
 impl SignalQueue {
     /// Queues an event of the stub `pid`; called on the watcher thread.
     pub fn put(&self, pid: i32, event: StubEvent) {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock();
         // The code is compared, too: a terminal key signals the whole job, a process does not.
         let merges = |(other_pid, other): &(i32, StubEvent)| match (&event, other) {
             (StubEvent::Signal { signo, code, .. }, StubEvent::Signal { signo: waiting, code: how, .. }) => {
@@ -53,12 +53,12 @@ impl SignalQueue {
 
     /// Whether no event is queued.
     pub fn is_empty(&self) -> bool {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.events.lock().is_empty()
     }
 
     /// Takes all events, oldest first, each with the pid of its stub.
     pub fn take(&self) -> Vec<(i32, StubEvent)> {
-        std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.events.lock())
     }
 
     /// Like [`Self::take`], but also waits for events that these `stubs` are about to report: a signal to a process group is reported by

@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use mosix_api::stored::cluster::Member;
 use mosix_config::Trusted;
 use mosix_network::Trust;
-use mosix_wire::cluster::{Identity, Member};
+use mosix_wire::cluster::Identity;
 
 /// The trusted links by member name, with the member's address and what is known of the link.
 #[derive(Debug, Default)]

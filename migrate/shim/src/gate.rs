@@ -10,9 +10,10 @@ use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use anyhow::{Context, Result};
 use mosix_sys::hold::Hold;
 use mosix_sys::procfs::{self, Stat};
@@ -49,7 +50,7 @@ struct Pending(Arc<Mutex<Option<Call>>>);
 impl Pending {
     /// Returns false if it was allowed before.
     fn allow(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
+        self.0.lock().take().is_some()
     }
 }
 

@@ -11,13 +11,13 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 
 use anyhow::{Context, Result};
+use mosix_api::stored::cluster::Member;
 use mosix_holder::MAX_GUESTS;
 use mosix_protocol::local::{Edition, FromShim, guests_dir, sessions_dir};
 use mosix_runtime::{Node, programs, routes, sys};
 use mosix_sys::job_namespace::JobNamespace;
 use mosix_transfer::Precopy;
 use mosix_transfer::follow::OWN_PROGRAM;
-use mosix_wire::cluster::Member;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};

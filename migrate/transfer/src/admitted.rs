@@ -5,10 +5,10 @@ use std::ffi::CString;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use mosix_api::stored::cluster::Ids;
 use mosix_criu::images::credentials::{Credentials, of_all_threads};
 use mosix_protocol::local::{Cause, MoveError};
 use mosix_sys::procfs;
-use mosix_wire::cluster::Ids;
 use nix::unistd::{Gid, Uid, User, getgrouplist};
 
 /// What was admitted. Its constructors may wait for a name service.

@@ -11,6 +11,7 @@ use mosix_attributes::carried::Group;
 use mosix_criu::images::cores::Cores;
 use mosix_criu::images::written::{self, path_of};
 use mosix_criu::images::{Records, calls, mapped, processes_in, unnamed};
+use mosix_sys::durable::publish;
 use mosix_sys::fail_point::FailPoint;
 use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
@@ -76,13 +77,6 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
     let manifest = Manifest::write(staged, checkpoint, shared_files)?;
     publish(staged, dir)?;
     Ok(manifest.checkpoint)
-}
-
-/// Renames a checkpoint whose files are on disk, and returns when all names are, too.
-pub fn publish(staged: &Path, dir: &Path) -> io::Result<()> {
-    File::open(staged)?.sync_all()?;
-    fs::rename(staged, dir)?;
-    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 /// The indexes of those `files` that a process outside the job's PID namespace has open for writing.

@@ -1,9 +1,10 @@
 //! The longest downtime with which an automatic move still pays. `mosixd` says it while a long copy is under way.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use anyhow::Result;
 use mosix_protocol::local::{Cause, MoveError};
 
@@ -17,14 +18,14 @@ pub struct DowntimeLimits(Arc<Mutex<BTreeMap<i32, (Duration, Instant)>>>);
 impl DowntimeLimits {
     /// Sets the limit for the copy of `pid` that is under way. With zero the copy is given up at once.
     pub fn set(&self, pid: i32, limit: Duration) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, (_, at)| at.elapsed() < LIFETIME);
         all.insert(pid, (limit, Instant::now()));
     }
 
     /// Fails if the copy of `pid` that `began` then cannot afford this downtime.
     pub(crate) fn check(&self, pid: i32, began: Instant, downtime_s: f64) -> Result<()> {
-        let said = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&pid).copied();
+        let said = self.0.lock().get(&pid).copied();
         let why = match said.filter(|(_, at)| *at >= began && at.elapsed() < LIFETIME) {
             Some((Duration::ZERO, _)) => "the process now runs as fast where it is".to_owned(),
             Some((limit, _)) if downtime_s > limit.as_secs_f64() => {

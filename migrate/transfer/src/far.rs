@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::Mutex;
 use anyhow::{Context, Result, ensure};
 use mosix_pages::far::{FarPages, FarProcesses};
 use mosix_pages::range::{Range, RangeMap, RangeSet};
@@ -111,7 +112,7 @@ impl Exported {
 
     /// `contents` is filled after [`Answer::Pages`].
     fn ask(&self, order: &Order, contents: &mut [u8]) -> io::Result<Answer> {
-        let mut kept = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.stream.lock();
         let (mut stream, mut line) = (kept.take().ok_or(io::ErrorKind::NotConnected)?, String::new());
         stream.get_mut().write_all((serde_json::to_string(order)? + "\n").as_bytes())?;
         stream.read_line(&mut line)?;

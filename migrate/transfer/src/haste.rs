@@ -1,8 +1,9 @@
 //! How urgently this node needs the memory of the processes that are leaving it.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use mosix_model::Urgency;
 use mosix_sys::pause::Pause;
 
@@ -16,11 +17,11 @@ pub struct Haste(Arc<Mutex<Option<(Urgency, Instant)>>>);
 impl Haste {
     /// Applies to all moves from this shim, also to those that are under way.
     pub fn set(&self, urgency: Urgency) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((urgency, Instant::now()));
+        *self.0.lock() = Some((urgency, Instant::now()));
     }
 
     pub(crate) fn urgency(&self) -> Urgency {
-        let said = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let said = *self.0.lock();
         said.filter(|(_, at)| at.elapsed() < LIFETIME).map_or(Urgency::None, |(urgency, _)| urgency)
     }
 

@@ -9,10 +9,11 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result};
 use mosix_criu::images::parent::{self, Owner};
 use mosix_criu::{Region, shared_id};
@@ -85,7 +86,7 @@ impl PageTarget {
     }
 
     pub(super) fn made(&self) -> MutexGuard<'_, Made> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
+        self.made.lock()
     }
 
     /// Sends an order to the waiting CRIU. `Ok(Err(..))`: CRIU refuses.

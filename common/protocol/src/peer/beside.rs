@@ -1,9 +1,10 @@
 //! Messages on the other streams that a guest has: peer channels, settings, home's processes, and its body.
 
-use crate::agent::{Carried, SentSignal};
-use crate::attribute::Attribute;
+use mosix_api::stored::attribute::Attribute;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+
+use crate::agent::{Carried, SentSignal};
 
 /// Message on a peer channel between two holders.
 #[derive(Debug, Serialize, Deserialize)]

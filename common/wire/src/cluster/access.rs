@@ -1,119 +1,11 @@
 //! What the authority allows: the roles of members, the weights of users, and which certificates are revoked. It is signed with the member list.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::ops::RangeInclusive;
 use std::path::Path;
-use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use mosix_api::stored::cluster::{Ids, Role, Weight};
 
 use super::{ClusterError, MEMBERS, Members, files, holds_authority, list, members, not_member};
-
-/// A set of user or group IDs. Its text is `all`, `none`, or IDs and ranges such as `1000-1999,65534`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub struct Ids(Vec<RangeInclusive<u32>>);
-
-impl Ids {
-    /// Whether the set has this ID.
-    pub fn contains(&self, id: u32) -> bool {
-        self.0.iter().any(|range| range.contains(&id))
-    }
-
-    /// Whether it is `all`.
-    pub fn is_all(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// All IDs.
-impl Default for Ids {
-    fn default() -> Self {
-        Self(vec![0..=u32::MAX])
-    }
-}
-
-impl FromStr for Ids {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let range = |part: &str| {
-            let (first, last) = part.split_once(['-', '\u{2013}']).unwrap_or((part, part));
-            let (first, last) = (first.trim().parse().ok()?, if last.trim().is_empty() { u32::MAX } else { last.trim().parse().ok()? });
-            (first <= last).then_some(first..=last)
-        };
-        let malformed = || "give `all`, `none`, or numeric user IDs such as `1000-1999,65534` or `1000-`".to_owned();
-        match text.trim().to_ascii_lowercase().as_str() {
-            "all" => Ok(Self::default()),
-            "none" => Ok(Self(Vec::new())),
-            // `1,000-2,000` must not admit user 1.
-            text if text.split([',', '-']).any(|number| number.trim().len() > 1 && number.trim().starts_with('0')) => Err(malformed()),
-            text => text.split(',').map(range).collect::<Option<_>>().map(Self).ok_or_else(malformed),
-        }
-    }
-}
-
-impl fmt::Display for Ids {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |range: &RangeInclusive<u32>| match (*range.start(), *range.end()) {
-            (0, u32::MAX) if self.is_all() => "all".to_owned(),
-            (first, u32::MAX) => format!("{first}-"),
-            (first, last) if first == last => first.to_string(),
-            (first, last) => format!("{first}-{last}"),
-        };
-        f.write_str(&if self.0.is_empty() { "none".to_owned() } else { self.0.iter().map(text).collect::<Vec<_>>().join(",") })
-    }
-}
-
-impl From<Ids> for String {
-    fn from(ids: Ids) -> Self {
-        ids.to_string()
-    }
-}
-
-impl TryFrom<String> for Ids {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-/// For which users a member is trusted. The default allows everything.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Role {
-    /// The users whose processes, jobs and orders other nodes accept from it.
-    pub sends: Ids,
-    /// The users whose processes and jobs other nodes give to it.
-    pub holds: Ids,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Weight {
-    uid: u32,
-    weight: u16,
-}
-
-/// The table `access` of `members.toml`. A list without it keeps its signature from before that table existed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct Access {
-    /// Of the members that `roles` lacks.
-    default: Role,
-    pub(super) roles: BTreeMap<String, Role>,
-    weights: Vec<Weight>,
-    /// The lowest valid serial number of each name's certificates.
-    pub(super) serials: BTreeMap<String, u64>,
-}
-
-impl Access {
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 /// A role forbids a move or an order.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -229,13 +121,6 @@ pub fn set_weight(dir: &Path, uid: u32, weight: u16) -> Result<(), ClusterError>
 mod tests {
     use super::*;
     use crate::cluster::{SignedMembers, accept, add, bundle, init, signed};
-
-    #[test]
-    fn ids_are_read_as_people_type_them() {
-        let shown = |text: &str| text.parse::<Ids>().map(|ids| ids.to_string()).unwrap_or_default();
-        assert_eq!([" ALL", "None", "1000 - 1999, 7", "1000-", "0-"].map(shown), ["all", "none", "1000-1999,7", "1000-", "all"]);
-        assert_eq!(["", "-5", "9-3", "anna", "1,000-2,000", "1,,2"].map(shown), [""; 6]);
-    }
 
     #[test]
     fn roles_travel_with_the_list_and_cannot_be_stripped() {

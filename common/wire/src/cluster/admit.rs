@@ -3,13 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
+use mosix_api::stored::cluster::Member;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 use super::list::{self, SignedMembers};
-use super::tokens::{Token, Tokens, fingerprint};
-use super::{CA_CERT, CA_KEY, ClusterError, GOSSIP_KEY, MEMBERS, Member, files, issue, members, parse_address, read_cert};
+use super::tokens::{self, Token, fingerprint};
+use super::{CA_CERT, CA_KEY, ClusterError, GOSSIP_KEY, MEMBERS, files, issue, members, parse_address, read_cert};
 
 /// Clocks may differ by so much. A process that moves sees the clock of its new node.
 const MAX_SKEW_S: u64 = 10;
@@ -79,9 +80,9 @@ pub enum Refusal {
 /// Outer: the folder cannot be used. Inner: the node may not join.
 pub(crate) fn admit(dir: &Path, request: &JoinRequest, now_s: u64) -> Result<Result<(Member, Welcome), Refusal>, ClusterError> {
     let _lock = files::lock_dir(dir)?;
-    let (mut tokens, mut stored) = (Tokens::read(dir)?, members::read(&dir.join(MEMBERS))?);
+    let (mut tokens, mut stored) = (tokens::read(dir)?, members::read(&dir.join(MEMBERS))?);
     let known = stored.members.get(&request.name).filter(|member| has_asked(dir, &member.name, request)).map(|member| member.id);
-    match tokens.redeem(&request.token_id, &request.secret, now_s) {
+    match tokens::redeem(&mut tokens, &request.token_id, &request.secret, now_s) {
         Err(Refusal::UsedUp) if known.is_some() => {}
         Err(refusal) => return Ok(Err(refusal)),
         Ok(()) => {}
@@ -105,7 +106,7 @@ pub(crate) fn admit(dir: &Path, request: &JoinRequest, now_s: u64) -> Result<Res
     };
     // The token first: after a crash it admits one node too few, not one too many.
     if known.is_none() {
-        tokens.write(dir)?;
+        tokens::write(&tokens, dir)?;
     }
     files::write(&dir.join(format!("{}.pem", member.name)), certificate_pem.as_bytes(), files::PUBLIC)?;
     list::store_next(dir, stored)?;

@@ -8,14 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use mosix_api::stored::cluster::{Access, Member};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use webpki::EndEntityCert;
 use webpki::ring::ECDSA_P256_SHA256;
 
-use super::access::Access;
 use super::members::{self, Stored};
-use super::{CA_CERT, CA_KEY, ClusterError, MEMBERS, Member, Members, files, issue, read_cert};
+use super::{CA_CERT, CA_KEY, ClusterError, MEMBERS, Members, files, issue, read_cert};
 
 /// Keeps this signature apart from any other use of the authority's key.
 const DOMAIN: &str = "mosix list of members 1";

@@ -1,58 +1,17 @@
 //! The list of members and its file.
 
-use std::iter;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use mosix_api::stored::cluster::{Access, Member, MembersFile};
 use rustls_pki_types::DnsName;
-use serde::{Deserialize, Serialize};
 
-use super::access::Access;
 use super::{ClusterError, files};
-
-/// One node of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Member {
-    /// Unique name, also the DNS name in its certificate.
-    pub name: String,
-    /// Unique number, at least 1; never given to another name while the member is listed.
-    pub id: u32,
-    /// Where its daemon listens: TCP for TLS, UDP for gossip.
-    pub address: SocketAddr,
-    /// Its other addresses, of IPv6 or in other networks: what comes from them is the member's, too. Listed here and not told by its daemon: whoever can claim an
-    /// address speaks from it to all members, and gets what guests send to it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub also: Vec<IpAddr>,
-}
-
-impl Member {
-    /// All its addresses, that of its daemon first.
-    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        iter::once(self.address.ip()).chain(self.also.iter().copied())
-    }
-}
 
 /// All members, ordered by id, with unique names, ids and addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members(Vec<Member>, Access);
-
-/// What is in the file.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct MembersFile {
-    /// See [`super::list`]; absent in lists that no authority has signed yet.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    version: u64,
-    /// Hexadecimal.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    signature: String,
-    #[serde(default)]
-    member: Vec<Member>,
-    #[serde(default, skip_serializing_if = "Access::is_default")]
-    access: Access,
-}
 
 impl Members {
     /// A list that came from a file or from another node.
@@ -197,11 +156,6 @@ pub fn check_name(name: &str) -> Result<(), ClusterError> {
         return bad("the name looks like a number");
     }
     Ok(())
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-fn is_zero(version: &u64) -> bool {
-    *version == 0
 }
 
 /// The content of `members.toml`.

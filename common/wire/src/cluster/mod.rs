@@ -33,14 +33,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mosix_api::stored::cluster::Member;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-pub use access::{Forbidden, Ids, Role, reset_role, set_role, set_weight};
+pub use access::{Forbidden, reset_role, set_role, set_weight};
 pub use admit::Refusal;
 pub use list::{Roster, SignedMembers, accept, holds_authority, sign, signature_warning, signed, version};
-pub use members::{Member, Members, check_name};
-pub use tokens::{BadToken, TOKENS, Token, TokenRow, make_token, revoke_token, tokens};
+pub use members::{Members, check_name};
+pub use tokens::{BadToken, TOKENS, Token, make_token, revoke_token, tokens};
 
 /// File name of the authority's certificate.
 pub const CA_CERT: &str = "ca.pem";

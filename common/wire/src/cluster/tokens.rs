@@ -9,10 +9,10 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use mosix_api::stored::cluster::{TokenRow, Tokens};
 use ring::digest::{SHA256, digest};
 use ring::hmac::{self, HMAC_SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
-use serde::{Deserialize, Serialize};
 
 use super::admit::Refusal;
 use super::{CA_CERT, CA_KEY, ClusterError, files, read_cert};
@@ -74,70 +74,47 @@ impl FromStr for Token {
     }
 }
 
-/// A token as its authority remembers it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenRow {
-    /// By which it is revoked.
-    pub id: String,
-    /// Nodes that can still join with it.
-    pub uses: u32,
-    /// When it ends, in seconds since 1970.
-    pub ends_s: u64,
-    /// HMAC of the id with the secret as key.
-    #[serde(rename = "proof")]
-    proof: String,
+fn add(tokens: &mut Tokens, token: &Token, uses: u32, ends_s: u64) {
+    let proof = hmac::sign(&hmac::Key::new(HMAC_SHA256, &token.secret), &token.id);
+    tokens.token.push(TokenRow { id: HEXLOWER.encode(&token.id), uses, ends_s, proof: HEXLOWER.encode(proof.as_ref()) });
 }
 
-/// All tokens of an authority.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tokens {
-    #[serde(default)]
-    token: Vec<TokenRow>,
+/// Whether a node could join at `now_s`.
+fn any_valid(tokens: &Tokens, now_s: u64) -> bool {
+    tokens.token.iter().any(|row| row.uses > 0 && now_s < row.ends_s)
 }
 
-impl Tokens {
-    fn add(&mut self, token: &Token, uses: u32, ends_s: u64) {
-        let proof = hmac::sign(&hmac::Key::new(HMAC_SHA256, &token.secret), &token.id);
-        self.token.push(TokenRow { id: HEXLOWER.encode(&token.id), uses, ends_s, proof: HEXLOWER.encode(proof.as_ref()) });
-    }
+fn forget_old(tokens: &mut Tokens, now_s: u64) {
+    tokens.token.retain(|row| now_s < row.ends_s.saturating_add(REMEMBERED_S));
+}
 
-    /// Whether a node could join at `now_s`.
-    fn any_valid(&self, now_s: u64) -> bool {
-        self.token.iter().any(|row| row.uses > 0 && now_s < row.ends_s)
+/// Counts one use. Only who knows the secret is told why a token is refused.
+pub(super) fn redeem(tokens: &mut Tokens, id: &[u8], secret: &[u8], now_s: u64) -> Result<(), Refusal> {
+    let name = HEXLOWER.encode(id);
+    let row = tokens.token.iter_mut().find(|row| row.id == name).ok_or(Refusal::WrongToken)?;
+    let proof = HEXLOWER.decode(row.proof.as_bytes()).unwrap_or_default();
+    // In constant time.
+    hmac::verify(&hmac::Key::new(HMAC_SHA256, secret), id, &proof).map_err(|_| Refusal::WrongToken)?;
+    if now_s >= row.ends_s {
+        return Err(Refusal::Expired { ago_s: now_s - row.ends_s });
     }
+    row.uses = row.uses.checked_sub(1).ok_or(Refusal::UsedUp)?;
+    Ok(())
+}
 
-    fn forget_old(&mut self, now_s: u64) {
-        self.token.retain(|row| now_s < row.ends_s.saturating_add(REMEMBERED_S));
+pub(super) fn read(dir: &Path) -> Result<Tokens, ClusterError> {
+    let path = dir.join(TOKENS);
+    if !path.exists() {
+        return Ok(Tokens::default());
     }
+    let text = files::read_secret(&path)?;
+    toml::from_slice(&text).map_err(|e| ClusterError::Damaged { path, why: e.to_string() })
+}
 
-    /// Counts one use. Only who knows the secret is told why a token is refused.
-    pub(super) fn redeem(&mut self, id: &[u8], secret: &[u8], now_s: u64) -> Result<(), Refusal> {
-        let name = HEXLOWER.encode(id);
-        let row = self.token.iter_mut().find(|row| row.id == name).ok_or(Refusal::WrongToken)?;
-        let proof = HEXLOWER.decode(row.proof.as_bytes()).unwrap_or_default();
-        // In constant time.
-        hmac::verify(&hmac::Key::new(HMAC_SHA256, secret), id, &proof).map_err(|_| Refusal::WrongToken)?;
-        if now_s >= row.ends_s {
-            return Err(Refusal::Expired { ago_s: now_s - row.ends_s });
-        }
-        row.uses = row.uses.checked_sub(1).ok_or(Refusal::UsedUp)?;
-        Ok(())
-    }
-
-    pub(super) fn read(dir: &Path) -> Result<Self, ClusterError> {
-        let path = dir.join(TOKENS);
-        if !path.exists() {
-            return Ok(Self::default());
-        }
-        let text = files::read_secret(&path)?;
-        toml::from_slice(&text).map_err(|e| ClusterError::Damaged { path, why: e.to_string() })
-    }
-
-    pub(super) fn write(&self, dir: &Path) -> Result<(), ClusterError> {
-        let path = dir.join(TOKENS);
-        let text = toml::to_string(self).map_err(|e| ClusterError::Damaged { path: path.clone(), why: e.to_string() })?;
-        files::write(&path, text.as_bytes(), files::SECRET)
-    }
+pub(super) fn write(tokens: &Tokens, dir: &Path) -> Result<(), ClusterError> {
+    let path = dir.join(TOKENS);
+    let text = toml::to_string(tokens).map_err(|e| ClusterError::Damaged { path: path.clone(), why: e.to_string() })?;
+    files::write(&path, text.as_bytes(), files::SECRET)
 }
 
 /// Seconds since 1970.
@@ -158,7 +135,7 @@ pub fn make_token(dir: &Path, uses: u32, valid_for: Duration) -> Result<Token, C
     let (id, secret) = random.split_at(ID_BYTES);
     change(dir, |tokens| {
         let token = Token { fingerprint: fingerprint(&read_cert(&dir.join(CA_CERT))?), id: id.to_vec(), secret: secret.to_vec() };
-        tokens.add(&token, uses, now_s().saturating_add(valid_for.as_secs()));
+        add(tokens, &token, uses, now_s().saturating_add(valid_for.as_secs()));
         Ok(token)
     })
 }
@@ -170,7 +147,7 @@ pub fn make_token(dir: &Path, uses: u32, valid_for: Duration) -> Result<Token, C
 pub fn tokens(dir: &Path) -> Result<Vec<TokenRow>, ClusterError> {
     needs_authority(dir)?;
     let now_s = now_s();
-    Ok(Tokens::read(dir)?.token.into_iter().filter(|row| row.uses > 0 && now_s < row.ends_s).collect())
+    Ok(read(dir)?.token.into_iter().filter(|row| row.uses > 0 && now_s < row.ends_s).collect())
 }
 
 /// Ends a token. Returns whether there was one of this id.
@@ -187,7 +164,7 @@ pub fn revoke_token(dir: &Path, id: &str) -> Result<bool, ClusterError> {
 
 /// Whether a node could join now.
 pub(crate) fn is_open(dir: &Path) -> bool {
-    dir.join(CA_KEY).exists() && Tokens::read(dir).is_ok_and(|tokens| tokens.any_valid(now_s()))
+    dir.join(CA_KEY).exists() && read(dir).is_ok_and(|tokens| any_valid(&tokens, now_s()))
 }
 
 fn needs_authority(dir: &Path) -> Result<(), ClusterError> {
@@ -197,10 +174,10 @@ fn needs_authority(dir: &Path) -> Result<(), ClusterError> {
 fn change<T>(dir: &Path, change: impl FnOnce(&mut Tokens) -> Result<T, ClusterError>) -> Result<T, ClusterError> {
     needs_authority(dir)?;
     let _lock = files::lock_dir(dir)?;
-    let mut tokens = Tokens::read(dir)?;
-    tokens.forget_old(now_s());
+    let mut tokens = read(dir)?;
+    forget_old(&mut tokens, now_s());
     let result = change(&mut tokens)?;
-    tokens.write(dir)?;
+    write(&tokens, dir)?;
     Ok(result)
 }
 
@@ -230,11 +207,11 @@ mod tests {
         #[test]
         fn a_token_admits_no_more_than_it_should(uses in 0_u32..5, ends_s in 0_u64..100, tries in prop::collection::vec((0_u64..200, any::<bool>()), 0..30)) {
             let (mut tokens, token) = (Tokens::default(), token(1));
-            tokens.add(&token, uses, ends_s);
+            add(&mut tokens, &token, uses, ends_s);
             let mut admitted = 0;
             for (now_s, is_right) in tries {
                 let secret = if is_right { token.secret.clone() } else { vec![0; SECRET_BYTES] };
-                if tokens.redeem(&token.id, &secret, now_s).is_ok() {
+                if redeem(&mut tokens, &token.id, &secret, now_s).is_ok() {
                     prop_assert!(is_right && now_s < ends_s);
                     admitted += 1;
                 }
@@ -246,17 +223,17 @@ mod tests {
     #[test]
     fn only_the_owner_is_told_why() {
         let (mut tokens, token) = (Tokens::default(), token(1));
-        tokens.add(&token, 1, 100);
-        assert_eq!(tokens.redeem(&token.id, &[0; SECRET_BYTES], 200), Err(Refusal::WrongToken));
-        assert_eq!(tokens.redeem(&token.id, &token.secret, 200), Err(Refusal::Expired { ago_s: 100 }));
-        assert_eq!(tokens.redeem(&token.id, &token.secret, 50), Ok(()));
-        assert_eq!(tokens.redeem(&token.id, &token.secret, 50), Err(Refusal::UsedUp));
+        add(&mut tokens, &token, 1, 100);
+        assert_eq!(redeem(&mut tokens, &token.id, &[0; SECRET_BYTES], 200), Err(Refusal::WrongToken));
+        assert_eq!(redeem(&mut tokens, &token.id, &token.secret, 200), Err(Refusal::Expired { ago_s: 100 }));
+        assert_eq!(redeem(&mut tokens, &token.id, &token.secret, 50), Ok(()));
+        assert_eq!(redeem(&mut tokens, &token.id, &token.secret, 50), Err(Refusal::UsedUp));
     }
 
     #[test]
     fn no_secret_is_stored_or_shown() {
         let (mut tokens, token) = (Tokens::default(), token(7));
-        tokens.add(&token, 1, 100);
+        add(&mut tokens, &token, 1, 100);
         let secret = HEXLOWER.encode(&token.secret);
         assert!(!toml::to_string(&tokens).unwrap().contains(&secret) && !format!("{token:?}").contains(&secret));
     }

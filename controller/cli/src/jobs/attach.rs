@@ -9,10 +9,11 @@ use std::io::{ErrorKind, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::thread;
 use std::time::Duration;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result};
 use mosix_api::jobs::{Action, Answer, Bytes, Input, JobRow, JobState, Stream};
 use nix::libc::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
@@ -63,7 +64,7 @@ type Sinks = BTreeMap<Stream, File>;
 
 fn terminal() -> MutexGuard<'static, Terminal> {
     static TERMINAL: LazyLock<Mutex<Terminal>> = LazyLock::new(Mutex::default);
-    TERMINAL.lock().unwrap_or_else(PoisonError::into_inner)
+    TERMINAL.lock()
 }
 
 pub(super) fn job_of_stand_in(pid: i32) -> Option<String> {

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use mosix_api::format::clean;
+use mosix_api::job_calls::{Fetched, ForceRemove};
 use mosix_api::jobs::{Action, Answer, Bytes, JobState, Taken};
-use mosix_keeper::archive::{self, Owner};
+use mosix_api::stored::archive::Owner;
+use mosix_keeper::archive;
 use mosix_keeper::copy::{Bundle, Conflict, Rule, Tree, User};
-use mosix_keeper::taken::{Fetched, ForceRemove};
 
 use super::remote::{Remote, misfit};
 

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use anyhow::{Result, bail, ensure};
 use mosix_api::control::{Reply, Request};
+use mosix_api::job_calls::AtHome;
 use mosix_api::jobs::JobState;
-use mosix_keeper::queries::AtHome;
 
 use super::remote::Remote;
 use crate::client::{Client, MOST_TRIES, PAUSE};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use mosix_api::job_calls::{ListUncollected, Uncollected};
 use mosix_api::jobs::{JobRow, JobState, Taken};
-use mosix_keeper::queries::{ListUncollected, Uncollected};
 
 use super::{attach, remote};
 use crate::client::Client;

@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use mosix_api::job_calls::IsDrained;
 use mosix_api::jobs::{Action, JobRow, JobState};
-use mosix_keeper::queries::IsDrained;
 use mosix_sys::procfs::{self, Stat};
 use nix::libc::{SIGABRT, SIGALRM, SIGKILL, SIGPROF, SIGVTALRM, SIGXCPU, SIGXFSZ};
 use nix::poll::{PollFd, PollFlags, poll};

@@ -7,7 +7,7 @@
 //!  | -- all files, one after the other -------> |  writes them to NUMBER.partial
 //!  | <-- Ok, or why not ----------------------- |  has renamed it to NUMBER
 //! ```
-//! A header without files has the other node remove the folder. Messages are JSON. A node that does not know the question closes the connection.
+//! A header without files has the other node remove the folder. Messages are JSON.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_api::checkpoint::{Checkpoint, Manifest, Plan, numbers};
 use mosix_protocol::unnumbered::{self, Purpose};
 use mosix_scheduler::Node;
-use mosix_transfer::checkpoint::publish;
+use mosix_sys::durable::publish;
 use mosix_wire::tls::{PeerName, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
@@ -66,7 +66,7 @@ async fn offer(node: &Node, to: &str, header: &Header) -> Result<Option<Stream>>
         Ok(Answer::Send) => Ok(Some(stream)),
         Ok(Answer::Done) => Ok(None),
         Ok(Answer::Refused(why)) => bail!(why),
-        Err(_) => bail!("the node accepts no checkpoints: its mosixd is too old or not running"),
+        Err(_) => bail!("the node accepts no checkpoints: its mosixd is not running"),
     }
 }
 

@@ -23,15 +23,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 pub(crate) use copies::take;
 use folder::Bounds;
-use jobs::{Job, Kept, left_for};
+use jobs::left_for;
 use mosix_api::checkpoint::{CRIU_LINK, Checkpoint, Last, Plan, newest};
 use mosix_api::control::Reply;
+use mosix_api::stored::node::PeriodicJob;
 use mosix_config::Config;
-use mosix_scheduler::process::Process;
-use mosix_scheduler::{Node, Scheduler, moves};
+use mosix_scheduler::{Node, Scheduler, moves, process};
 use mosix_sys::procfs::innermost_pid;
 pub(crate) use restart::lost;
-pub(crate) use schedules::Schedule;
 use tokio::sync::Notify;
 use tokio::task::{spawn_blocking, spawn_local};
 
@@ -63,7 +62,7 @@ pub(crate) struct Checkpoints {
     path: PathBuf,
     /// Has the folders of those for whom none was named.
     base: PathBuf,
-    jobs: RefCell<Vec<Job>>,
+    jobs: RefCell<Vec<PeriodicJob>>,
     /// The process that is being saved, by user.
     saving: RefCell<BTreeMap<u32, i32>>,
     /// Names of the jobs whose checkpoints could not continue, and since when.
@@ -87,7 +86,7 @@ impl Checkpoints {
         let (node, scheduler) = (scheduler.node.clone(), scheduler.clone());
         let config = &node.config;
         let path = service::folder(config).join(FILE);
-        let (jobs, damage) = match Kept::load(&path, &state_file::boot_id()) {
+        let (jobs, damage) = match jobs::load(&path, &state_file::boot_id()) {
             Ok(jobs) => (jobs, None),
             Err(error) => {
                 let why = format!("{} cannot be used: {error:#}. Repair or delete it, then run `mosixctl renew`", path.display());
@@ -122,12 +121,12 @@ impl Checkpoints {
             bail!("{why}");
         }
         let _turn = self.writing.lock().await;
-        let (kept, path) = (Kept::new(&state_file::boot_id(), &self.jobs.borrow()), self.path.clone());
+        let (kept, path) = (jobs::to_store(&state_file::boot_id(), &self.jobs.borrow()), self.path.clone());
         spawn_blocking(move || state_file::save(&path, &kept)).await?
     }
 
     /// Changes what is known of one, if that is still there, and keeps it.
-    async fn update(&self, pid: i32, change: impl FnOnce(&mut Job)) {
+    async fn update(&self, pid: i32, change: impl FnOnce(&mut PeriodicJob)) {
         if let Some(job) = self.jobs.borrow_mut().iter_mut().find(|job| job.plan.pid == pid) {
             change(job);
         }
@@ -161,8 +160,8 @@ pub(crate) async fn run(own: Rc<Checkpoints>) {
         drop_ended(&own).await;
         let now = now_ms();
         // A process that is being parked is frozen, or is about to be.
-        let earliest = |job: &Job| if own.shims.is_pinned(job.plan.pid) { now + LOOK.as_millis() as u64 } else { 0 };
-        let is_ready = |job: &&Job| job.is_active() && !own.saving.borrow().contains_key(&job.uid);
+        let earliest = |job: &PeriodicJob| if own.shims.is_pinned(job.plan.pid) { now + LOOK.as_millis() as u64 } else { 0 };
+        let is_ready = |job: &&PeriodicJob| job.is_active() && !own.saving.borrow().contains_key(&job.uid);
         let next = own.jobs.borrow().iter().filter(is_ready).map(|job| (job.due_ms(now).max(earliest(job)), job.plan.pid, job.uid)).min();
         let pause = match next {
             Some((due, pid, uid)) if due <= now => {
@@ -196,7 +195,7 @@ fn link_criu(config: &Config) {
 
 /// Removes the checkpoints that have been kept long enough.
 async fn sweep(own: &Checkpoints) {
-    let is_over = |job: &&Job| job.kept_until_ms.is_some_and(|until| until <= now_ms());
+    let is_over = |job: &&PeriodicJob| job.kept_until_ms.is_some_and(|until| until <= now_ms());
     let over: Vec<Plan> = own.jobs.borrow().iter().filter(is_over).map(|job| job.plan.clone()).collect();
     for plan in over {
         forget(own, &plan).await;
@@ -216,11 +215,13 @@ pub(crate) fn take_sample(own: &Checkpoints) {
 
 /// Who has ended is saved no more.
 async fn drop_ended(own: &Checkpoints) {
-    let has_ended = |job: &&Job| job.is_active() && !job.process.lives() && own.saving.borrow().get(&job.uid) != Some(&job.plan.pid);
-    let ended = || -> Vec<Job> { own.jobs.borrow().iter().filter(has_ended).cloned().collect() };
+    let has_ended =
+        |job: &&PeriodicJob| job.is_active() && !process::lives(&job.process) && own.saving.borrow().get(&job.uid) != Some(&job.plan.pid);
+    let ended = || -> Vec<PeriodicJob> { own.jobs.borrow().iter().filter(has_ended).cloned().collect() };
     let began = Instant::now();
     // The shim may be about to say that one is lost.
-    let must_wait = |job: &Job| job.plan.restart && began.elapsed() < SETTLING || job.status.is_none() && began.elapsed() < STATUS_WAIT;
+    let must_wait =
+        |job: &PeriodicJob| job.plan.restart && began.elapsed() < SETTLING || job.status.is_none() && began.elapsed() < STATUS_WAIT;
     while ended().iter().any(must_wait) {
         tokio::time::sleep(SETTLING).await;
     }
@@ -260,7 +261,7 @@ async fn forget(own: &Checkpoints, plan: &Plan) {
 
 /// The processes whose last checkpoint, or its copy, has failed.
 pub(crate) fn failing(own: &Checkpoints) -> Vec<i32> {
-    let fails = |job: &&Job| job.is_active() && (job.error.is_some() || job.not_copied.is_some());
+    let fails = |job: &&PeriodicJob| job.is_active() && (job.error.is_some() || job.not_copied.is_some());
     own.jobs.borrow().iter().filter(fails).map(|job| job.plan.pid).collect()
 }
 
@@ -297,7 +298,7 @@ async fn save_again(own: &Rc<Checkpoints>, pid: i32) {
         Err(error) => (job.last, Some(format!("{error:#}")), job.not_copied.clone()),
     };
     // It ends just now, or is lost.
-    if !job.process.lives() || own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.is_lost) {
+    if !process::lives(&job.process) || own.jobs.borrow().iter().any(|job| job.plan.pid == pid && job.is_lost) {
         return;
     }
     for (what, why, before) in
@@ -309,7 +310,7 @@ async fn save_again(own: &Rc<Checkpoints>, pid: i32) {
             own.scheduler.remember(RULE, Some(pid as u64), format!("{what}: {why}"));
         }
     }
-    let change = |job: &mut Job| (job.tried_ms, job.last, job.error, job.not_copied) = (tried_ms, last, error, not_copied);
+    let change = |job: &mut PeriodicJob| (job.tried_ms, job.last, job.error, job.not_copied) = (tried_ms, last, error, not_copied);
     own.update(pid, change).await;
 }
 
@@ -375,7 +376,7 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
             bail!("{name} is this node: --copy-to needs another node");
         }
     }
-    let process = Process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
+    let process = process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
     if own.jobs.borrow().iter().any(|job| job.plan.dir == plan.dir && job.plan.pid != pid) {
         bail!("another process is saved in {}: use another directory", plan.dir.display());
     }
@@ -389,10 +390,10 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
     }
     let (last, copied) = saved.with_context(|| format!("process {pid} was not saved and runs on"))?;
     // A restart would be a second copy of a parked job.
-    if own.shims.is_pinned(pid) || !process.lives() {
+    if own.shims.is_pinned(pid) || !process::lives(&process) {
         bail!("process {pid} was saved once, but has exited, runs another program, or is being parked: try again");
     }
-    let job = Job { last: Some(last), not_copied: copied.err(), tried_ms: now_ms(), ..Job::new(plan, process, uid) };
+    let job = PeriodicJob { last: Some(last), not_copied: copied.err(), tried_ms: now_ms(), ..PeriodicJob::new(plan, process, uid) };
     let row = job.row();
     {
         let mut jobs = own.jobs.borrow_mut();
@@ -406,9 +407,9 @@ pub(crate) async fn begin(own: &Rc<Checkpoints>, uid: u32, mut plan: Plan) -> Re
 
 /// All, by pid. User `uid` sees the directories and errors only of their own.
 pub(crate) fn list(own: &Checkpoints, uid: u32) -> Reply {
-    let row = |job: &Job| {
+    let row = |job: &PeriodicJob| {
         let mut row = job.row();
-        if ![0, job.uid].contains(&uid) && own.shims.owner(job.plan.pid).filter(|_| job.process.lives()) != Some(uid) {
+        if ![0, job.uid].contains(&uid) && own.shims.owner(job.plan.pid).filter(|_| process::lives(&job.process)) != Some(uid) {
             (row.plan.dir, row.error) = (PathBuf::new(), row.error.map(|_| "only its user and root can see the error".into()));
         }
         row

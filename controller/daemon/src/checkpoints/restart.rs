@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_api::checkpoint::Plan;
-use mosix_scheduler::process::Process;
+use mosix_scheduler::process;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
@@ -19,7 +19,7 @@ use serde::Deserialize;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 
-use super::{Checkpoints, Job, keep, now_ms, saved_pid};
+use super::{Checkpoints, PeriodicJob, keep, now_ms, saved_pid};
 
 /// The rule under which it is told.
 const RESTORED: &str = "restored";
@@ -58,7 +58,7 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    if before.lives() {
+    if process::lives(&before) {
         // It had not left home, and has been let go.
         return own.update(pid, |job| job.is_lost = false).await;
     }
@@ -68,9 +68,9 @@ async fn go_on(own: Rc<Checkpoints>, plan: Plan, within: Duration) {
             let what = notes.iter().fold(format!("the process was lost, and resumes from {from}"), |all, note| format!("{all}; {note}"));
             tracing::warn!(pid, "{what}");
             own.scheduler.remember_for(own.shims.owner(new_pid).filter(|_| !own_pids).or(Some(uid)), RESTORED, Some(pid as u64), what);
-            match Process::with_pid(new_pid).filter(|_| !own_pids) {
+            match process::with_pid(new_pid).filter(|_| !own_pids) {
                 Some(process) => {
-                    let change = |job: &mut Job| {
+                    let change = |job: &mut PeriodicJob| {
                         job.plan.pid = new_pid;
                         (job.process, job.is_lost, job.status, job.tried_ms) = (process, false, None, now_ms());
                     };

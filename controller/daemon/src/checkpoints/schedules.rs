@@ -5,48 +5,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::checkpoint::Plan;
-use mosix_scheduler::process::Process;
+use mosix_api::stored::node::Schedule;
+use mosix_scheduler::process;
 use mosix_sys::procfs::innermost_pid;
-use serde::{Deserialize, Serialize};
 
-use super::{Checkpoints, Job, MAX_JOBS, remove_own};
+use super::{Checkpoints, MAX_JOBS, PeriodicJob, remove_own};
 
 /// Time for which `status` names a job whose checkpoints could not continue.
 const REPORT_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// A periodic checkpoint in a form that is valid after a reboot, and in another PID namespace.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Schedule {
-    /// Its PID is the one by which the process knows itself. Its directory is empty unless root has named one.
-    pub(crate) plan: Plan,
-    /// The process before it was saved.
-    pub(crate) original: Process,
-    /// The user who has ordered the checkpoints.
-    uid: u32,
-}
-
-impl Schedule {
-    /// Adapts the schedule to another home.
-    pub(crate) fn change_home(&mut self, old: &str, new: &str) {
-        if self.plan.copy_to.as_deref() == Some(new) {
-            self.plan.copy_to = Some(old.to_owned());
-        }
-        // A directory holds the checkpoints of one home, and both nodes may see it.
-        if let Some(name) = self.plan.dir.file_name().map(|name| name.to_string_lossy().into_owned()) {
-            let stem = name.strip_suffix(&format!(".{old}")).unwrap_or(&name);
-            self.plan.dir.set_file_name(format!("{stem}.{new}"));
-        }
-    }
-}
-
-fn is_among(job: &Job, pids: &[i32]) -> bool {
-    pids.contains(&job.plan.pid) && job.kept_until_ms.is_none() && job.process.lives()
+fn is_among(job: &PeriodicJob, pids: &[i32]) -> bool {
+    pids.contains(&job.plan.pid) && job.kept_until_ms.is_none() && process::lives(&job.process)
 }
 
 impl Checkpoints {
     /// The schedules of these processes.
     pub(crate) fn schedules(&self, pids: &[i32]) -> Vec<Schedule> {
-        let schedule = |job: &Job| {
+        let schedule = |job: &PeriodicJob| {
             let mut plan = job.plan.clone();
             plan.pid = innermost_pid(plan.pid)?;
             if plan.dir.starts_with(&self.base) {
@@ -59,7 +34,7 @@ impl Checkpoints {
 
     /// Ends the periodic checkpoints of these processes. After a success no daemon restarts one of them, even after a reboot.
     pub(crate) async fn withdraw(&self, pids: &[i32]) -> Result<()> {
-        let withdrawn: Vec<Job> = self.jobs.borrow_mut().extract_if(.., |job| is_among(job, pids)).collect();
+        let withdrawn: Vec<PeriodicJob> = self.jobs.borrow_mut().extract_if(.., |job| is_among(job, pids)).collect();
         if !withdrawn.is_empty() {
             self.save().await?;
         }
@@ -71,18 +46,18 @@ impl Checkpoints {
 
     /// Applies a schedule to the process `pid`, unless that has one. The first checkpoint is due at once. Returns its directory.
     pub(crate) async fn reinstate(&self, schedule: Schedule, pid: i32) -> Result<PathBuf> {
-        let process = Process::with_pid(pid).with_context(|| format!("process {pid} has exited"))?;
+        let process = process::with_pid(pid).with_context(|| format!("process {pid} has exited"))?;
         let mut plan = Plan { pid, ..schedule.plan };
         if plan.dir.as_os_str().is_empty() {
             plan.dir = self.default_dir(pid);
         }
-        let dir = self.insert(Job::new(plan, process, schedule.uid))?;
+        let dir = self.insert(PeriodicJob::new(plan, process, schedule.uid))?;
         self.changed.notify_one();
         self.save().await?;
         Ok(dir)
     }
 
-    fn insert(&self, new: Job) -> Result<PathBuf> {
+    fn insert(&self, new: PeriodicJob) -> Result<PathBuf> {
         let mut jobs = self.jobs.borrow_mut();
         if let Some(known) = jobs.iter().find(|job| job.plan.pid == new.plan.pid || job.plan.dir == new.plan.dir) {
             ensure!(known.process == new.process, "{} has the checkpoints of another process", known.plan.dir.display());

@@ -5,11 +5,9 @@ use std::rc::Rc;
 use anyhow::{Context, Result, bail};
 use mosix_api::control::Stance;
 use mosix_api::drain::Drain;
+use mosix_api::job_calls::{AtHome, Fetched, ForceRemove, IsDrained, ListUncollected, Start};
 use mosix_api::procedure::{CommonFeatures, FreezeGuests, Invocation, OrderedStance, Procedure, Releases, ReplaceKey};
 use mosix_api::users::{ListHome, ListHomes, Usage};
-use mosix_keeper::launch::Start;
-use mosix_keeper::queries::{AtHome, IsDrained, ListUncollected};
-use mosix_keeper::taken::{Fetched, ForceRemove};
 use mosix_scheduler::baselines;
 use serde_json::Value;
 

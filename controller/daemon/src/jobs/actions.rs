@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mosix_api::jobs::{Action, Answer, JobState};
+use mosix_api::stored::ledger::{Ledger, State};
 use mosix_keeper::keep::{self, Request};
 use mosix_keeper::scope::Table;
 use mosix_keeper::store::output::{Log, delivered, set_delivered};
-use mosix_keeper::store::{Ledger, State};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::AsyncReadExt;

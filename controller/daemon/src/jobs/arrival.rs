@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::format::bytes;
+use mosix_api::stored::job::{Record, VERSION};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::ledger::{Ledger, State, Verdict};
 use mosix_criu::images::credentials::Credentials;
-use mosix_keeper::layout::Layout;
-use mosix_keeper::store::{HISTORY, Ledger, Record, State, Verdict};
+use mosix_keeper::layout;
+use mosix_keeper::store::HISTORY;
 use mosix_sys::fail_point::FailPoint;
 use mosix_transfer::admitted::Admitted;
 use tokio::net::UnixStream;
@@ -37,8 +40,8 @@ pub(crate) async fn check(jobs: &Jobs, layout: Layout, take: Vec<PathBuf>) -> Re
     ensure!(layout.memory_bytes <= free, "it has {} of memory free, and the job needs {}", bytes(free), bytes(layout.memory_bytes));
     ensure!(features.covers(layout.features), "its CPU lacks {}", features.lacks(layout.features));
     blocking(&layout, move |layout| {
-        layout.expect_shared(&take)?;
-        Ok(layout.are_pids_free())
+        layout::expect_shared(&layout, &take)?;
+        Ok(layout::are_pids_free(&layout))
     })
     .await
 }
@@ -69,10 +72,7 @@ pub(crate) async fn receive(jobs: &Jobs, peer: &str, Offer { record, files }: Of
 async fn admit(jobs: &Jobs, record: Record, files: &[ListedFile]) -> Result<Job> {
     expect_open(jobs)?;
     let is_valid = |name: &str| HISTORY.contains(&name) || name.strip_prefix("images/").is_some_and(is_name);
-    ensure!(
-        record.version == mosix_keeper::store::VERSION && files.iter().all(|(name, _)| is_valid(name)),
-        "its mosixd is too old for this job"
-    );
+    ensure!(record.version == VERSION && files.iter().all(|(name, _)| is_valid(name)), "its mosixd is too old for this job");
     let known = jobs.disk.find(&record.name).await?.map(|job| job.record);
     ensure!(known.as_ref().is_none_or(|known| known.created_ms == record.created_ms), "it has another job named {}", record.name);
     let ledger = Ledger::offered(known.as_ref().map(|known| &known.ledger), record.ledger.epoch).context("it still has this job")?;
@@ -102,7 +102,7 @@ async fn take(
     let preparing = async {
         let layout = blocking(&job.folder, |folder| {
             nix::unistd::syncfs(std::fs::File::open(&folder.0)?)?;
-            Layout::load(&folder)
+            layout::load(&folder)
         })
         .await?;
         check_privileges(jobs, peer, job, &layout).await?;

@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use mosix_api::jobs::JobState;
+use mosix_api::stored::job::Progress;
+use mosix_api::stored::ledger::State;
 use mosix_keeper::store::output::{Log, delivered};
-use mosix_keeper::store::{Progress, State};
 
 use super::disk::Job;
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use mosix_api::jobs::{Answer, Goal, JobRow, JobState, Subject, Taken};
-use mosix_keeper::layout::Layout;
-use mosix_keeper::results::Results;
-use mosix_keeper::store::{self, State};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::ledger::State;
+use mosix_keeper::{layout, results, store};
 
 use super::disk::Job;
 use super::gather::{Anchor, Processes};
@@ -54,7 +54,7 @@ pub(super) async fn save_results(jobs: &Jobs, job: Job, dry_run: bool) -> Result
     let row = JobRow { state: JobState::Ended, ..list::row(jobs, &job).await? };
     let saving = blocking(&jobs.disk, move |disk| {
         disk.expect_persistent()?;
-        if dry_run { Ok(()) } else { Results::save(&job.folder, &job.record, disk.room(0)?) }
+        if dry_run { Ok(()) } else { results::save(&job.folder, &job.record, disk.room(0)?) }
     });
     saving.await.context("a boot would delete its directories; use `mosixctl fetch`, then `mosixctl jobs --remove`")?;
     Ok(row)
@@ -124,7 +124,7 @@ async fn plan(jobs: &Jobs, saving: &mut Saving<'_>, goal: &Goal) -> Result<Optio
     };
     let members = saving.processes.members.clone();
     let search = move |mut layout: Layout| {
-        layout.add_temporary_files(&members);
+        layout::add_temporary_files(&mut layout, &members);
         Ok(layout)
     };
     let layout = &blocking(&saving.examination.layout, search).await?;
@@ -153,8 +153,8 @@ async fn of_parked(jobs: &Jobs, job: &mut Job, goal: &Goal, dry_run: bool) -> Re
 
 /// Returns the job's new home.
 pub(super) async fn hand_over_parked(jobs: &Jobs, job: &mut Job, to: Option<&str>, dry_run: bool) -> Result<String> {
-    let (layout, time_ms) = blocking(&job.folder, |folder| Ok((Layout::load(&folder)?, Layout::time_ms(&folder)?))).await?;
-    if let Some(file) = layout.archives.iter().find(|archive| !archive.is_directory()) {
+    let (layout, time_ms) = blocking(&job.folder, |folder| Ok((layout::load(&folder)?, layout::time_ms(&folder)?))).await?;
+    if let Some(file) = layout.archives.iter().find(|archive| !archive.is_directory) {
         bail!("job {} uses {}, and only whole directories can be taken along", job.record.name, file.path.display());
     }
     let target = handover::choose(jobs, to, &layout, &layout.archived()).await?;

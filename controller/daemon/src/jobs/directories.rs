@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result, ensure};
 use mosix_api::format::clean;
+use mosix_api::job_calls::{Fetched, ForceRemove};
 use mosix_api::jobs::{Answer, Bytes};
+use mosix_api::stored::ledger::State;
 use mosix_keeper::archive::expect_vacant;
-use mosix_keeper::layout::Layout;
-use mosix_keeper::store::State;
-use mosix_keeper::taken::{Directory, Fetched, ForceRemove};
+use mosix_keeper::layout;
+use mosix_keeper::taken::Directory;
 
 use super::disk::{Disk, Job};
 use super::{Caller, Jobs, actions, blocking};
@@ -25,8 +26,8 @@ const PART_BYTES: usize = 4 << 20;
 /// Held while a user's copies are created, confirmed or removed, because several jobs can name the same path.
 fn lock_copies(job: &Job) -> MutexGuard<'static, ()> {
     static USERS: Mutex<BTreeMap<u32, &'static Mutex<()>>> = Mutex::new(BTreeMap::new());
-    let own = *USERS.lock().unwrap_or_else(PoisonError::into_inner).entry(job.record.uid).or_insert_with(|| Box::leak(Box::default()));
-    own.lock().unwrap_or_else(PoisonError::into_inner)
+    let own = *USERS.lock().entry(job.record.uid).or_insert_with(|| Box::leak(Box::default()));
+    own.lock()
 }
 
 fn directories(job: &Job) -> impl Iterator<Item = Directory<'_>> {
@@ -150,7 +151,7 @@ fn make_room(disk: &Disk, arriving: &Job, path: &Path) -> Result<()> {
 
 /// A saved job has no processes that would show its use of the directory.
 fn remove_if_redundant(all: &[Job], dir: Directory<'_>) -> Result<()> {
-    let needs_it = |job: &Job| is_active(job) && Layout::load(&job.folder).is_ok_and(|layout| layout.has_files_below(dir.path()));
+    let needs_it = |job: &Job| is_active(job) && layout::load(&job.folder).is_ok_and(|layout| layout.has_files_below(dir.path()));
     if all.iter().any(needs_it) { Ok(()) } else { dir.remove_if_redundant() }
 }
 

@@ -6,14 +6,16 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::job::{Progress, Record};
+use mosix_api::stored::ledger::{Ledger, State};
 use mosix_config::Config;
-use mosix_keeper::results::Results;
-use mosix_keeper::save::Frozen;
 use mosix_keeper::store::output::{Log, delivered};
-use mosix_keeper::store::{self, Folder, HISTORY, Ledger, Progress, Record, State};
+use mosix_keeper::store::{self, Folder, HISTORY};
+use mosix_keeper::{results, save};
 use mosix_sys::procfs;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -122,7 +124,7 @@ impl Disk {
     }
 
     fn ended(&self) -> MutexGuard<'_, HashMap<String, Ended>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ended.lock()
     }
 
     fn names(&self) -> HashSet<String> {
@@ -200,7 +202,7 @@ impl Ended {
     fn of(job: &Job) -> Option<Self> {
         let Job { folder, record } = job;
         let has_status = *job.state() == State::Running && !folder.has_keeper() && job.status(&folder.progress().ok()?).is_some();
-        let is_settled = || record.taken.is_empty() && !folder.images().exists() && Frozen::load(folder).is_ok_and(|it| it.is_none());
+        let is_settled = || record.taken.is_empty() && !folder.images().exists() && save::frozen(folder).is_ok_and(|it| it.is_none());
         (has_status && is_settled() && !super::protection::is_suspended(folder)).then(|| Self {
             uid: record.uid,
             created_ms: record.created_ms,
@@ -232,7 +234,7 @@ impl Job {
 
     /// Whether it has ended, and a reboot would delete a directory that it has taken along. May wait for a disk.
     pub(super) fn has_results_at_risk(&self) -> bool {
-        *self.state() == State::Running && self.keeper().is_none() && Results::are_at_risk(&self.folder, &self.record)
+        *self.state() == State::Running && self.keeper().is_none() && results::are_at_risk(&self.folder, &self.record)
     }
 
     /// PID of its keeper.

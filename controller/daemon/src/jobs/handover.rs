@@ -1,12 +1,13 @@
-//! The old home's side of a handover. [`mosix_keeper::store::Ledger`] has the protocol.
+//! The old home's side of a handover. [`mosix_api::stored::ledger`] has the protocol.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use mosix_api::control::NodeRow;
-use mosix_keeper::layout::Layout;
-use mosix_keeper::store::{Folder, HISTORY, State, Verdict};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::ledger::{State, Verdict};
+use mosix_keeper::store::{Folder, HISTORY};
 use mosix_wire::tls::Stream;
 
 use super::disk::Job;

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use mosix_api::jobs::{Answer, JobRow, JobState};
-use mosix_keeper::layout::Layout;
-use mosix_keeper::store::State;
+use mosix_api::stored::ledger::State;
+use mosix_keeper::layout;
 use mosix_scheduler::Migrator as _;
 use mosix_sys::procfs;
 
@@ -70,7 +70,7 @@ fn damaged_row(Damaged { name, folder, cause }: &Damaged) -> JobRow {
 
 /// Jobs without a readable record. All users see those whose processes and images do not show the owner.
 async fn damaged(jobs: &Jobs, caller: Caller) -> Result<Vec<JobRow>> {
-    let describe = |job: &Damaged| (damaged_row(job), Layout::load(&job.folder).ok().map(|layout| layout.uid));
+    let describe = |job: &Damaged| (damaged_row(job), layout::load(&job.folder).ok().map(|layout| layout.uid));
     let found: Vec<_> = blocking(&jobs.disk, move |disk| Ok(disk.scan().1.iter().map(describe).collect())).await?;
     let visible = found.into_iter().filter_map(|(row, saved_owner)| {
         let owner = saved_owner.or_else(|| jobs.shims.owner(row.pid?));

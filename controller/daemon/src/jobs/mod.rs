@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use disk::Disk;
-use mosix_keeper::store::Record;
+use mosix_api::stored::job::Record;
 use mosix_protocol::local::MoveError;
 use mosix_scheduler::{Node, Scheduler};
 use tokio::sync::{Mutex, Notify};

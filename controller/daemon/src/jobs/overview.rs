@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::control::GuestRow;
-use mosix_keeper::queries::Uncollected;
-use mosix_keeper::store::State;
+use mosix_api::job_calls::Uncollected;
+use mosix_api::stored::ledger::State;
 use mosix_keeper::store::output::{Log, delivered};
 use mosix_policy::Stance;
 use mosix_sys::procfs;

@@ -7,15 +7,17 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::procedure::{Invocation, Procedure};
+use mosix_api::stored::ledger::State;
+use mosix_api::stored::node::Schedule;
 use mosix_keeper::scope::Table;
-use mosix_keeper::store::{self, Folder, State};
+use mosix_keeper::store::{self, Folder};
+use mosix_scheduler::process;
 use mosix_sys::procfs::innermost_pid;
 use serde::{Deserialize, Serialize};
 
 use super::disk::Job;
 use super::peers::{self, Message};
 use super::{Caller, Jobs, blocking};
-use crate::checkpoints::Schedule;
 
 const FILE: &str = "schedules.json";
 
@@ -107,7 +109,9 @@ async fn reinstate(jobs: &Jobs, job: &Job) -> Result<()> {
 fn find_running(job: &Job) -> Result<Option<Vec<(i32, Schedule)>>> {
     let schedules = read(&job.folder)?;
     let members = match (job.folder.record()?.map(|record| record.ledger.state), job.keeper()) {
-        (Some(State::New), _) => schedules.iter().filter(|it| it.original.lives()).map(|it| it.original.pid.cast_signed()).collect(),
+        (Some(State::New), _) => {
+            schedules.iter().filter(|it| process::lives(&it.original)).map(|it| it.original.pid.cast_signed()).collect()
+        }
         (Some(State::Running), Some(keeper)) => {
             let table = Table::read(None)?;
             table.trees(&table.children(keeper))

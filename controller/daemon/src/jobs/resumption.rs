@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 
 use anyhow::{Result, bail, ensure};
+use mosix_api::stored::job::Record;
+use mosix_api::stored::ledger::{Ledger, State};
 use mosix_criu::images::numbers_in;
 use mosix_keeper::joint::{JointTask, Step};
 use mosix_keeper::links::{self, Examination};
 use mosix_keeper::restorer::skip_pids;
-use mosix_keeper::save::Frozen;
-use mosix_keeper::store::{self, Ledger, Record, State};
-use mosix_keeper::{Place, keep};
+use mosix_keeper::{Place, keep, layout, save, store};
 use mosix_sys::fail_point::FailPoint;
 
 use super::disk::Job;
@@ -73,7 +73,7 @@ pub(super) async fn resume_with(jobs: &Jobs, job: &Job, force: bool, company: Co
     let mut all = take_tied(first, &mut others);
     all.extend(others.into_iter().filter(|_| company == Company::All));
     for saved in &all {
-        if Frozen::load(&saved.job.folder)?.is_some() {
+        if save::frozen(&saved.job.folder)?.is_some() {
             tasks::settle(jobs, &saved.job).await?;
         }
     }
@@ -188,7 +188,7 @@ async fn place(jobs: &Jobs, group: &[&Saved<'_>], reserved: &mut BTreeSet<i32>) 
         skip_pids(&numbers).map(|()| numbers.last().copied().unwrap_or(1))
     });
     let highest = highest.await?;
-    let are_free = blocking(&layouts, |layouts| Ok(layouts.iter().all(|layout| layout.are_pids_free()))).await?;
+    let are_free = blocking(&layouts, |layouts| Ok(layouts.iter().all(layout::are_pids_free))).await?;
     if are_free && reserved.is_disjoint(&pids) && !group.iter().any(|saved| saved.needs_namespace) {
         reserved.extend(pids);
         return Ok((Place::Node, None));

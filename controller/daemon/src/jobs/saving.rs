@@ -5,13 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::job::{Record, VERSION};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::ledger::{Ledger, State};
 use mosix_keeper::joint::{JointTask, Step};
-use mosix_keeper::layout::Layout;
 use mosix_keeper::links::{self, Examination};
-use mosix_keeper::save::{Frozen, Order};
-use mosix_keeper::store::{self, Ledger, Record, State};
+use mosix_keeper::save::{self, Order};
+use mosix_keeper::store;
 use mosix_protocol::local::MoveError;
-use mosix_scheduler::process::Process;
+use mosix_scheduler::process;
 use mosix_sys::fail_point::FailPoint;
 use serde::de::DeserializeOwned;
 
@@ -153,13 +155,13 @@ async fn examine_running(jobs: &Jobs, caller: Caller, processes: &mut Processes)
 
 fn new_record(name: String, processes: &Processes, layout: &Layout) -> Record {
     Record {
-        version: store::VERSION,
+        version: VERSION,
         name,
         created_ms: now_ms(),
         uid: layout.uid,
         gid: layout.gid,
         command: processes.command.clone(),
-        program: processes.roots.first().and_then(|root| Process::with_pid(*root)).map(|root| root.name).unwrap_or_default(),
+        program: processes.roots.first().and_then(|root| process::with_pid(*root)).map(|root| root.name).unwrap_or_default(),
         roots: Vec::new(),
         streams: Vec::new(),
         taken: Vec::new(),
@@ -256,7 +258,7 @@ pub(super) async fn dump(all: &mut [Saving<'_>]) -> Result<(), Failures> {
 }
 
 async fn expect_untouched(job: &Job) -> Result<()> {
-    blocking(&job.folder, |folder| Frozen::load(&folder)?.map_or(Ok(()), |frozen| frozen.expect_untouched(&folder))).await
+    blocking(&job.folder, |folder| save::frozen(&folder)?.map_or(Ok(()), |frozen| save::expect_untouched(&frozen, &folder))).await
 }
 
 /// A job that is given up for its images.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mosix_api::jobs::Stream;
+use mosix_api::stored::ledger::State;
 use mosix_keeper::links::Examination;
-use mosix_keeper::results::Results;
+use mosix_keeper::results;
 use mosix_keeper::scope::Table;
-use mosix_keeper::store::State;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -63,5 +63,5 @@ fn forget_deleted_of(disk: &Disk, job: &Job) -> Result<()> {
     if *job.state() == State::Parked {
         return Examination::load(&job.folder)?.forget_deleted(&job.folder, disk.room(0)?);
     }
-    Results::load(&job.folder)?.map_or(Ok(()), |results| results.forget_deleted(&job.folder, &job.record, disk.room(0)?))
+    results::load(&job.folder)?.map_or(Ok(()), |results| results::forget_deleted(&results, &job.folder, &job.record, disk.room(0)?))
 }

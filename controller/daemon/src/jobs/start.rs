@@ -1,11 +1,12 @@
 //! Starts a job under a keeper, for `mosixctl run --detach`, and again after its keeper was lost.
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::job_calls::Start;
 use mosix_api::jobs::{JobRow, Stream};
-use mosix_keeper::Place;
+use mosix_api::stored::job::{Record, VERSION};
+use mosix_api::stored::ledger::{Ledger, State};
 use mosix_keeper::joint::JointTask;
-use mosix_keeper::launch::{Launch, Start};
-use mosix_keeper::store::{self, Ledger, Record, State};
+use mosix_keeper::{Place, launch};
 use mosix_policy::Stance;
 
 use super::disk::Job;
@@ -18,18 +19,18 @@ pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<J
     ensure!(!super::overview::is_drained(jobs) || jobs.rules.ordered() == Stance::Evict, "this node is being drained or stopped");
     make_room(jobs, uid).await?;
     let prepare = move |disk: super::Disk| {
-        let launch = Launch::of_caller(order, uid, pid)?;
+        let launch = launch::of_caller(order, uid, pid)?;
         ensure!(disk.room(uid)? > 0, "there is no room for its output: see `mosixctl jobs --remove`, and `checkpoints.user_mib`");
         Ok((launch, disk.new_name()?))
     };
     let (mut launch, name) = blocking(&jobs.disk, prepare).await?;
     let claim = jobs.claim(&name)?;
     let record = Record {
-        version: store::VERSION,
+        version: VERSION,
         name,
         created_ms: now_ms(),
         uid,
-        gid: launch.gid(),
+        gid: launch.gid,
         command: launch.command(),
         program: launch.program(),
         roots: Vec::new(),
@@ -42,7 +43,7 @@ pub(crate) async fn start(jobs: &Jobs, caller: Caller, order: Start) -> Result<J
     };
     let mut job = blocking(&jobs.disk, move |disk| disk.create(record)).await?;
     let starting = async {
-        blocking(&job.folder, move |folder| launch.store(&folder)).await?;
+        blocking(&job.folder, move |folder| launch::store(&mut launch, &folder)).await?;
         run(jobs, &mut job).await
     };
     if let Err(error) = starting.await {
@@ -69,9 +70,9 @@ async fn make_room(jobs: &Jobs, uid: u32) -> Result<()> {
 
 /// Whether a job has lost its keeper, for example because this machine went down, and has a retry left.
 pub(super) fn is_due_again(job: &Job) -> Result<bool> {
-    let Some(launch) = Launch::load(&job.folder)? else { return Ok(false) };
+    let Some(launch) = launch::load(&job.folder)? else { return Ok(false) };
     let is_lost = *job.state() == State::Running && !job.folder.has_keeper() && job.folder.progress()?.statuses.is_empty();
-    Ok(is_lost && launch.retries() > 0 && !job.folder.images().exists())
+    Ok(is_lost && launch.start.retries > 0 && !job.folder.images().exists())
 }
 
 /// Starts a job that [`is_due_again`]. The caller has claimed it.

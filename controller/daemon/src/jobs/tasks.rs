@@ -6,8 +6,8 @@ use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use mosix_api::stored::ledger::State;
 use mosix_keeper::joint::Step;
-use mosix_keeper::store::State;
 use mosix_keeper::{Place, Site, Task};
 use mosix_protocol::local::MoveError;
 use serde::Serialize;

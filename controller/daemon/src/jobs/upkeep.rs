@@ -5,9 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use mosix_keeper::results::Results;
-use mosix_keeper::save::Frozen;
-use mosix_keeper::store::{self, State};
+use mosix_api::stored::ledger::State;
+use mosix_keeper::{results, save, store};
 use mosix_policy::Stance;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
@@ -92,9 +91,9 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
     let is_due = |job: &Job| {
         jobs.rules.ordered() == Stance::Open && job.record.resumes_after.as_ref().is_some_and(|boot| has_opened || *boot != store::boot())
     };
-    if let Some(results) = Results::load(&job.folder)?.filter(|results| has_opened || results.has_rebooted()) {
+    if let Some(results) = results::load(&job.folder)?.filter(|results| has_opened || results::has_rebooted(results)) {
         let _claim = jobs.claim(&name)?;
-        let restored = blocking(&job, |job| results.restore(&job.folder, &job.record)).await;
+        let restored = blocking(&job, |job| results::restore(results, &job.folder, &job.record)).await;
         return restored.inspect_err(|error| tracing::warn!("cannot restore the directories of job {name}: {error:#}"));
     }
     let has_work = match job.state() {
@@ -104,12 +103,12 @@ async fn tend(jobs: &Jobs, job: Job, has_opened: bool, stuck: &mut Vec<String>) 
         State::Running if start::is_due_again(&job)? => true,
         _ => has_expired(&job, keep),
     };
-    if !has_work && Frozen::load(&job.folder)?.is_none() {
+    if !has_work && save::frozen(&job.folder)?.is_none() {
         return Ok(());
     }
     let _claim = jobs.claim(&name)?;
     let Some(mut job) = jobs.disk.find(&name).await? else { return Ok(()) };
-    if *job.state() == State::New || Frozen::load(&job.folder)?.is_some() {
+    if *job.state() == State::New || save::frozen(&job.folder)?.is_some() {
         tasks::settle(jobs, &job).await?;
     }
     protection::resume(jobs, &job).await;

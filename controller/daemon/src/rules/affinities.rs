@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use mosix_api::rules::RuleKind;
+use mosix_api::stored::node::Rule;
 use mosix_policy::{Affinity, NodeId, meeting};
 use mosix_probe::{Comm, ProcessSample};
-use mosix_scheduler::process::Process;
 use mosix_scheduler::process_tree::{Family, Top};
-use mosix_scheduler::{Migrator as _, Node};
+use mosix_scheduler::{Migrator as _, Node, process};
 use mosix_sys::procfs::text;
 use tokio::task::spawn_local;
 
 use super::Rules;
 use super::members::names;
-use super::store::Rule;
 
 /// What moves together, and rules that hold for any part of it.
 struct Unit {
@@ -30,7 +29,7 @@ pub(crate) fn take_sample(rules: &Rc<Rules>) {
     let changed = {
         let (mut kept, sample) = (rules.kept.borrow_mut(), rules.scheduler.sample());
         rules.members.borrow_mut().update(&mut kept.rules, &sample.processes, |process| {
-            i32::try_from(process.pid).ok().and_then(Process::with_pid).is_some_and(|found| found.is(process.pid, process.started_ns))
+            i32::try_from(process.pid).ok().and_then(process::with_pid).is_some_and(|found| found.is(process.pid, process.started_ns))
         })
     };
     if changed {
@@ -146,7 +145,7 @@ pub(crate) fn of_new_program(rules: &Rules, pid: i32, program: Option<&str>) -> 
     let status = text(pid, "status").unwrap_or_default();
     let number = |name| mosix_sys::procfs::number::<u32>(&status, name);
     let (members, uid, parent) = (rules.members.borrow(), number("Uid"), number("PPid").unwrap_or(0));
-    let own = Process::with_pid(pid).map(|process| process.name).unwrap_or_default();
+    let own = process::with_pid(pid).map(|process| process.name).unwrap_or_default();
     let comm = program.map_or(own, |program| Comm::from(program).to_string());
     let holds = |rule: &&Rule| {
         let is_named = uid.is_some_and(|uid| names(rule, &comm, uid));

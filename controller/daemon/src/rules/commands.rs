@@ -7,18 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mosix_api::control::Reply;
 use mosix_api::rules::{GuestTerms, RuleKind, RuleOrder, RuleRow};
+use mosix_api::stored::node::{Rule, Who};
 use mosix_policy::Hours;
 use mosix_protocol::local::Cause;
 use mosix_scheduler::moves::{self, migrate};
-use mosix_scheduler::process::Process;
-use mosix_scheduler::{Migrator as _, Recorder as _};
+use mosix_scheduler::{Migrator as _, Recorder as _, process};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::Rules;
 use super::affinities::take_sample;
 use super::owner::limits;
-use super::store::{Rule, Who};
 
 /// Maximum number of one user's rules: a sample is compared with each.
 const MAX_OF_USER: usize = 100;
@@ -137,7 +136,7 @@ fn named(rules: &Rules, uid: u32, name: &str) -> Result<Who> {
         bail!("{name:?} is not a valid program name");
     }
     let Ok(pid) = name.parse::<i32>() else { return Ok(Who::Program(name.to_owned())) };
-    let process = Process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
+    let process = process::with_pid(pid).with_context(|| format!("there is no process {pid} here"))?;
     if rules.scheduler.sample().processes.iter().any(|process| process.pid as i32 == pid && process.nested) {
         bail!("process {pid} is a guest or in a container: create the rule on its home node");
     }

@@ -5,11 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use mosix_api::stored::node::{Process, Rule, Who};
 use mosix_eligibility::eligible::is_named;
 use mosix_probe::ProcessSample;
-use mosix_scheduler::process::Process;
-
-use super::store::{Rule, Who};
 
 /// Most processes that a rule names. More children than that lose it when their parent ends.
 const MAX_WHO: usize = 1000;

@@ -22,10 +22,10 @@ pub(crate) use affinities::{has_moved, of_new_program, take_sample};
 use anyhow::{Result, bail};
 pub(crate) use commands::{bring, in_words, list, remove, set, set_terms, short};
 use members::Members;
+use mosix_api::stored::node::StoredRules;
 use mosix_policy::{Affinity, NodeId};
 use mosix_scheduler::{Node, Scheduler};
 pub(crate) use owner::{is_always_open, order};
-use store::Kept;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
@@ -42,7 +42,7 @@ pub(crate) struct Rules {
     shims: Rc<Shims>,
     recorder: Rc<Recorder>,
     path: PathBuf,
-    kept: RefCell<Kept>,
+    kept: RefCell<StoredRules>,
     /// Why the file could not be read. It is not written then.
     damage: Option<String>,
     /// One who writes it at a time.
@@ -65,12 +65,12 @@ impl Rules {
         let config = &scheduler.node.config;
         let path = service::folder(config).join(FILE);
         let boot = state_file::boot_id();
-        let (kept, damage) = match Kept::load(&path, &boot) {
+        let (kept, damage) = match store::load(&path, &boot) {
             Ok(kept) => (kept, None),
             Err(error) => {
                 let why = format!("{} cannot be used: {error:#}. Repair or delete it, then run `mosixctl renew`", path.display());
                 tracing::error!("no user rules are in effect: {why}");
-                (Kept::new(&boot), Some(why))
+                (StoredRules::new(&boot), Some(why))
             }
         };
         scheduler.set_guest_limits(owner::limits(&kept, config));
@@ -106,7 +106,7 @@ impl Rules {
         }
         let _turn = self.writing.lock().await;
         let (kept, path) = (self.kept.borrow().clone(), self.path.clone());
-        spawn_blocking(move || kept.save(&path)).await?
+        spawn_blocking(move || state_file::save(&path, &kept)).await?
     }
 }
 

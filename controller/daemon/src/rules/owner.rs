@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Zoned;
 use mosix_api::events::What;
+use mosix_api::stored::node::StoredRules;
 use mosix_config::Config;
 use mosix_policy::{GuestRoom, Hours, Stance, WeekMinute};
 use mosix_protocol::pace;
@@ -15,7 +16,6 @@ use mosix_scheduler::constraints::foreign;
 
 use super::Rules;
 use super::console::Console;
-use super::store::Kept;
 
 /// Guests have so long to find a better node than their home.
 pub(super) const BY_CHOICE: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_secs(1);
 const RULE: &str = "owner";
 
 /// What all guests together may use of this node.
-pub(super) fn limits(kept: &Kept, config: &Config) -> GuestRoom {
+pub(super) fn limits(kept: &StoredRules, config: &Config) -> GuestRoom {
     let memory_mib = kept.guests.memory_mib.or(config.guests.memory_mib);
     GuestRoom {
         count: kept.guests.max.or(config.guests.max).unwrap_or(u16::MAX),

@@ -10,9 +10,10 @@ mod texts;
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::Mutex;
 use mosix_config::Config;
 use mosix_probe::Overlays;
 use mosix_probe::overlay::{File, MAX_PROCESSES, Ramp, Template};
@@ -75,14 +76,14 @@ impl Usage {
                 continue;
             }
             let (state, overlays) = (self.state.clone(), overlays.clone());
-            let update = move || state.lock().unwrap_or_else(PoisonError::into_inner).update(&overlays, &figures);
+            let update = move || state.lock().update(&overlays, &figures);
             is_idle = spawn_blocking(update).await.unwrap_or(false);
         }
     }
 
     /// Removes all overlays, for good.
     pub(crate) fn stop(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.is_stopped = true;
         state.mounts.clear();
     }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use mosix_protocol::order::Gate;
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -120,7 +120,7 @@ impl Fence {
     fn request(&self, need: Need) -> Option<u64> {
         // Answers for which nobody has waited must not leave init without room.
         self.take_answers();
-        let mut requested = self.requested.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requested = self.requested.lock();
         *requested += 1;
         transmit(&self.socket, [*requested, need as u64]).then_some(*requested)
     }
@@ -171,7 +171,7 @@ mod tests {
         fence.wait(Need::Output, || false);
         let init = Mutex::new(requests);
         fence.wait(Need::Stubs, || {
-            let mut requests = init.lock().unwrap();
+            let mut requests = init.lock();
             requests.take().into_iter().for_each(|request| assert_eq!((request, requests.hold(1, 3)), ((1, Need::Stubs), None)));
             true
         });

@@ -9,8 +9,8 @@ use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use antidote::Mutex;
 use mosix_sys::procfs;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -48,7 +48,7 @@ pub(crate) fn may_split() -> bool {
 }
 
 fn remember<T>(list: &Mutex<VecDeque<T>>, item: T) {
-    let mut list = list.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut list = list.lock();
     list.push_front(item);
     list.truncate(MAX_REMEMBERED);
 }
@@ -88,7 +88,7 @@ fn listener_at(path: &Path) -> Option<OwnedFd> {
         let name = SocketAddrUnix::try_from(getsockname(&socket).ok()?).ok()?;
         (name.path_bytes() == Some(path.as_os_str().as_bytes())).then_some(socket)
     };
-    let known = LISTENERS.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().find_map(take);
+    let known = LISTENERS.lock().iter().copied().find_map(take);
     known.or_else(|| {
         let members = procfs::pids().ok()?.into_iter().filter(|pid| is_member(*pid));
         let mut all = members.flat_map(|pid| procfs::fds(pid).unwrap_or_default().into_iter().map(move |fd| (pid, fd)));
@@ -104,7 +104,7 @@ fn is_member(pid: i32) -> bool {
 /// sendmsg(2) with descriptors. Init is the other end of each connection that leads home.
 pub(super) fn may_pass_descriptors(call: &Held) -> bool {
     let stays_inside = |socket: OwnedFd| {
-        let is_ours = |inode| CONNECTED.lock().unwrap_or_else(PoisonError::into_inner).contains(&inode);
+        let is_ours = |inode| CONNECTED.lock().contains(&inode);
         // The supervisor is the peer of a connection that it has made.
         let is_inside = |pid: i32| pid == std::process::id().cast_signed() || is_member(pid);
         socket_type(&socket) == Ok(SocketType::STREAM)

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io;
 use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::{Mutex, PoisonError};
 
+use antidote::Mutex;
 use iced_x86::{CpuidFeature, Decoder, DecoderOptions, Instruction, Mnemonic};
 use memchr::memmem;
 use mosix_model::Features;
@@ -37,8 +37,7 @@ impl<T: Clone> Cache<T> {
 
     pub(super) fn get(&self, code: &Code, read: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
         let found = std::fs::metadata(format!("/proc/{}/{}", code.pid, code.link))?;
-        let (key, lock) =
-            ((found.dev(), found.ino(), found.ctime(), found.ctime_nsec()), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (key, lock) = ((found.dev(), found.ino(), found.ctime(), found.ctime_nsec()), || self.0.lock());
         if let Some(known) = lock().get(&key) {
             return Ok(known.clone());
         }

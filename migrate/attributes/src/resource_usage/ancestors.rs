@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
+use antidote::Mutex;
 use mosix_protocol::agent::Usage;
 use mosix_sys::partial::current_call;
 use mosix_sys::procfs::{self, Stat, innermost_pid};
@@ -116,7 +117,7 @@ impl Ancestors {
         if usage.cpu_us() < MIN_CPU_US {
             return Vec::new();
         }
-        let mut writer = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writer = WRITER.lock();
         let failure = |&(ancestor, child): &(i32, i32)| {
             let error =
                 writer.credit(ancestor, child, usage).err().filter(|_| Stat::read(ancestor).is_ok_and(|stat| !stat.is_exiting()))?;

@@ -1,11 +1,12 @@
 //! The rules for open descriptors, and the channels that follow from them.
 
+use mosix_api::stored::layout::Descriptor;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::facts::{Device, Facts, Fd, Group, Holder, InetSocket, UnixSocket};
 
 use super::descriptions::{self, FileKey, Need, need_of};
-use super::{Channel, ChannelKind, Descriptor, Refusal, Refusals, Tty, terminals, tty_key};
+use super::{Channel, ChannelKind, Refusal, Refusals, Tty, terminals, tty_key};
 
 /// What one descriptor turned out to be.
 pub(super) enum Use {

@@ -54,7 +54,7 @@ use mosix_attributes::inside::Inside;
 use crate::facts::{Facts, Group, Mapping, Namespaces, Own, SharedWhat, SharedWith, is_silly_rename};
 
 pub use auto_rules::{AutoRules, automatic, is_named};
-pub use plan::{Channel, ChannelKind, Descriptor, Member, Plan, Tty, tty_key};
+pub use plan::{Channel, ChannelKind, Member, Plan, Tty, tty_key};
 pub use refusal::Refusal;
 pub(crate) use saved::as_saved;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mosix_api::stored::layout::Descriptor;
 pub use mosix_protocol::plan::{ChannelKind, Member};
 use serde::{Deserialize, Serialize};
 
@@ -22,15 +23,6 @@ pub struct Plan {
     pub tty: Option<Tty>,
     /// It has sockets of TCP or UDP: its packets must follow. Or such for datagrams by name: abstract names belong to a network, too.
     pub has_network: bool,
-}
-
-/// A descriptor of one of the group's processes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Descriptor {
-    /// The process.
-    pub pid: i32,
-    /// Its number there.
-    pub fd: i32,
 }
 
 /// One stream between home's stub and the guest.

@@ -1,5 +1,6 @@
 //! One test for each rule, on facts built by hand, and the promise that no facts make the judge panic.
 
+use mosix_api::stored::layout::Descriptor;
 use proptest::prelude::*;
 
 use super::*;

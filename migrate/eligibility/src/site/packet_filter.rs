@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use antidote::Mutex;
 
 /// Maximum age of a listing that is used again.
 const MAX_AGE: Duration = Duration::from_secs(5);
@@ -42,7 +43,7 @@ impl PacketFilter {
     #[must_use]
     pub fn recent() -> Self {
         static LISTED: Mutex<Option<(Instant, PacketFilter)>> = Mutex::new(None);
-        let mut listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listed = LISTED.lock();
         listed.take_if(|(at, _)| at.elapsed() >= MAX_AGE);
         listed.get_or_insert_with(|| (Instant::now(), Self::read())).1
     }

@@ -4,8 +4,9 @@
 //! recognized by the random address of its arguments: each exec(2) chooses a new one, and neither fork(2) nor a move changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use antidote::{Mutex, MutexGuard};
 use mosix_attributes::cpu::{self, Code};
 use mosix_criu::freezer::Freezer;
 use mosix_model::Features;
@@ -56,7 +57,7 @@ impl Needs {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn mapped(&self) -> BTreeMap<Use, Code> {

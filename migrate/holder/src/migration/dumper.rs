@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use antidote::Mutex;
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_criu::DumpOptions;
 use mosix_protocol::agent::{DumpStep, FromAgent, SkeletonSpec, ToAgent};
@@ -55,7 +56,7 @@ impl<E: From<HopEvent>> Dumper for AgentDumper<E> {
                 // CRIU does not wait here, so a veto is reported at the next step.
                 FromAgent::Step(DumpStep::Stopped { waits: false }) => veto = on_stage(DumpStage::Stopped).err(),
                 FromAgent::Step(DumpStep::Held { mut carried, frozen_us }) => {
-                    carried.placeholders.extend(&*self.placeholders.lock().unwrap_or_else(PoisonError::into_inner));
+                    carried.placeholders.extend(&*self.placeholders.lock());
                     let now = Instant::now();
                     let since = now.checked_sub(Duration::from_micros(frozen_us)).unwrap_or(now);
                     let veto = veto.take().or_else(|| on_stage(DumpStage::Held { since, carried }).err());

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use mosix_api::stored::cluster::Ids;
 use mosix_criu::images::credentials::Credentials;
 use mosix_criu::images::{descriptors_of, processes_in};
 use mosix_keeper::rights::Rights;
@@ -14,7 +15,6 @@ use mosix_protocol::local::{Cause, MoveError};
 use mosix_sys::procfs;
 use mosix_transfer::admitted::{Admitted, refusal};
 use mosix_transfer::exec::Exec;
-use mosix_wire::cluster::Ids;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::task::spawn_blocking;
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use antidote::Mutex;
 use anyhow::{Context, Result, bail};
 use mosix_api::events::What;
 use mosix_commit::MigrationId;

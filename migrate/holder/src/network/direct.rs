@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use mosix_api::stored::cluster::Member;
 use mosix_commit::MigrationId;
 use mosix_network::{Identity, Peer, Place, Role, Trust};
 use mosix_protocol::peer::{Opening, Whom};
 use mosix_runtime::Node;
 use mosix_runtime::deferred_drop::Shared;
-use mosix_wire::cluster::Member;
 use mosix_wire::frame;
 use mosix_wire::tls::Stream;
 use tokio::io::AsyncReadExt as _;

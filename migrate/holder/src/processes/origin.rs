@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::Mutex;
 use anyhow::{Context, Result, bail};
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, enter_or_gone};
@@ -139,7 +140,7 @@ impl Origin {
     /// The group has left: turns its frozen body into placeholders, which represent it to its parent. Returns when they exist, or when the
     /// old guest has ended. They keep the memory `kept` until it is freed through the result.
     pub(crate) async fn leave_placeholders(self, group: &GuestGroup, kept: &KeptMemory) -> Option<FullPlaceholders> {
-        let signals = std::mem::take(&mut *self.signals.lock().unwrap_or_else(PoisonError::into_inner));
+        let signals = std::mem::take(&mut *self.signals.lock());
         let signal_queue = Arc::new(SignalQueue::default());
         let pids = loop {
             let (watcher, freezer, back) = (group.node().watcher.clone(), group.freezer.clone(), self.whole.freezer.clone());
@@ -270,7 +271,7 @@ pub(crate) struct MembershipCheck {
 impl MembershipCheck {
     pub(crate) fn check(&self) -> Result<()> {
         self.judged.still_holds()?;
-        *self.signals.lock().unwrap_or_else(PoisonError::into_inner) = signals(&self.images_dir)?;
+        *self.signals.lock() = signals(&self.images_dir)?;
         Ok(())
     }
 }

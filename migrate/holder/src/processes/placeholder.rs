@@ -5,9 +5,10 @@
 //! next node adopts them again. Signals stay pending meanwhile. After a failed hop this shim adopts them again in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::{Mutex, MutexGuard};
 use mosix_criu::freezer::Freezer;
 use mosix_eligibility::judging::parent_of;
 use mosix_protocol::agent::{ChannelSpec, End, ToAgent};
@@ -365,7 +366,7 @@ async fn find_detached(freezer: &Freezer, pid: i32) -> Option<i32> {
 }
 
 fn lock(detached: &Mutex<BTreeSet<i32>>) -> MutexGuard<'_, BTreeSet<i32>> {
-    detached.lock().unwrap_or_else(PoisonError::into_inner)
+    detached.lock()
 }
 
 #[cfg(test)]

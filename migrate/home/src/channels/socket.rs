@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_eligibility::eligible::Descriptor;
+use mosix_api::stored::layout::Descriptor;
 use mosix_protocol::agent::letter::name_in;
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::socket::{Received, send};

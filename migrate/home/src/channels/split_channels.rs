@@ -4,7 +4,8 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use anyhow::{Context, Result, bail};
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_api::stored::layout::Descriptor;
+use mosix_eligibility::eligible::{Channel, ChannelKind};
 use mosix_eligibility::facts::descriptor_key;
 use mosix_protocol::local::MoveError;
 use mosix_protocol::peer::Crossing;

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow};
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_api::stored::layout::Descriptor;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{CHUNK_BYTES, ChannelSpec, DatagramSpec, Direction, Modes, Window};
 use mosix_runtime::sys;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 
-use mosix_eligibility::eligible::Descriptor;
+use mosix_api::stored::layout::Descriptor;
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 
 use super::stdio::reopen;

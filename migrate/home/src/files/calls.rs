@@ -51,7 +51,8 @@ impl Calls {
 mod tests {
     use std::os::fd::AsRawFd;
 
-    use mosix_eligibility::eligible::{ChannelKind, Descriptor};
+    use mosix_api::stored::layout::Descriptor;
+    use mosix_eligibility::eligible::ChannelKind;
 
     use super::*;
 

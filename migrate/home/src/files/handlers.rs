@@ -1,7 +1,7 @@
 //! The deputy's part in the file service: it admits holders, and closes in the stubs what the guest has closed.
 
+use mosix_api::stored::layout::Descriptor;
 use mosix_commit::MigrationId;
-use mosix_eligibility::eligible::Descriptor;
 use mosix_stub::{ShownFiles, StubError};
 
 use super::served::Connection;

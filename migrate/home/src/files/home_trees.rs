@@ -12,8 +12,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mosix_api::stored::layout::Descriptor;
 use mosix_commit::MigrationId;
-use mosix_eligibility::eligible::{Descriptor, Plan};
+use mosix_eligibility::eligible::Plan;
 use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
 use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news, mounts_version};

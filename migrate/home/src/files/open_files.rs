@@ -9,7 +9,7 @@ use std::fs::read_link;
 use std::os::unix::ffi::OsStrExt;
 
 use anyhow::Result;
-use mosix_eligibility::eligible::Descriptor;
+use mosix_api::stored::layout::Descriptor;
 use mosix_protocol::peer::{MAX_MESSAGE_BYTES, MAX_WATCHED_FILES, Opening};
 use mosix_runtime::shared_connections;
 use mosix_sys::procfs::{inode_of, numbers};

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use mosix_api::stored::layout::Descriptor;
 use mosix_commit::MigrationId;
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_files::memory::MemoryCall;
 use mosix_files::protocol::{Delegation, Done, Lock, MAX_MESSAGE_BYTES, Owner, UserCall, Versions};
 use mosix_files::trees::protocol::Call;

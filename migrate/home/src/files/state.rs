@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use anyhow::Result;
+use mosix_api::stored::layout::Descriptor;
 use mosix_commit::MigrationId;
-use mosix_eligibility::eligible::{Channel, Descriptor, Plan};
+use mosix_eligibility::eligible::{Channel, Plan};
 use mosix_files::trees::Homecoming;
 use mosix_runtime::Node;
 use mosix_runtime::agent::OwnFiles;

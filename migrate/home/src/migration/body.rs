@@ -7,9 +7,10 @@ mod unstarted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::Mutex;
 use anyhow::{Context, Result};
 use mosix_attributes::Attribute;
 use mosix_attributes::carried::Group;
@@ -156,11 +157,11 @@ impl Body {
     ///
     /// The commit must have been recorded: recovery after a crash would thaw the processes with these masks.
     pub(crate) fn block_signals(&self) -> Result<()> {
-        Ok(lock(&self.masks).block_all(&self.freezer.held_pids(), self.deadline)?)
+        Ok(self.masks.lock().block_all(&self.freezer.held_pids(), self.deadline)?)
     }
 
     fn unblock_signals(&self) -> Result<()> {
-        lock(&self.masks).restore(UNBLOCK_LIMIT).context("cannot restore the signal masks")
+        self.masks.lock().restore(UNBLOCK_LIMIT).context("cannot restore the signal masks")
     }
 
     /// Thaws the frozen body, which continues as before.
@@ -192,7 +193,7 @@ impl Body {
 
     /// The group as last checked.
     pub(crate) fn found(&self) -> Plan {
-        lock(&self.found).clone()
+        self.found.lock().clone()
     }
 
     /// The settings that the processes had when they left home.
@@ -202,7 +203,7 @@ impl Body {
 
     /// Whether the root process was dumped in a job-control stop.
     pub(crate) fn was_stopped(&self) -> bool {
-        lock(&self.signals).get(&self.pid).is_some_and(|signals| signals.is_stopped)
+        self.signals.lock().get(&self.pid).is_some_and(|signals| signals.is_stopped)
     }
 
     /// Turns the frozen processes into stubs that have the memory `kept`. Blocks during the injection. Returns the processes that were killed while frozen; their
@@ -218,22 +219,18 @@ impl Body {
         held.iter().copied().for_each(silence);
         let body = |pid: i32| {
             let owner = borrowed.iter().find(|(stub, _)| *stub == pid).map(|(_, signal_queue)| signal_queue);
-            let mut signals = lock(&self.signals).get(&pid).cloned().unwrap_or_default();
+            let mut signals = self.signals.lock().get(&pid).cloned().unwrap_or_default();
             // The copy of a stub forwards signals from processes, but not those from terminal keys.
             signals.pending.retain(|pending| owner.is_none() || pending.code != libc::SI_KERNEL);
             member(pid, &signals, owner.unwrap_or(signal_queue).clone())
         };
         let stubs = watcher.stubs()?;
         watcher.adopt_group(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;
-        *lock(&self.masks) = SignalMasks::default();
+        *self.masks.lock() = SignalMasks::default();
         self.stubs.confirm(events);
         self.put_back();
         Ok(self.found().members().map(|member| member.pid).filter(|pid| !held.contains(pid)).collect())
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Dumps a body at home by running CRIU from this shim.
@@ -275,7 +272,7 @@ impl Dumper for SourceDumper<'_> {
                 Moment::Held { since } => {
                     let held = freezer.members();
                     let dumped = processes_in(self.dir).map_err(|error| error.to_string())?.len();
-                    *lock(&body.signals) = signals(self.dir).map_err(|error| error.to_string())?;
+                    *body.signals.lock() = signals(self.dir).map_err(|error| error.to_string())?;
                     if held.len() != dumped {
                         return Err(format!("{} processes were frozen and {dumped} dumped: one has left the tree meanwhile", held.len()));
                     }

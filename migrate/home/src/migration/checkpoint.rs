@@ -10,9 +10,9 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_api::checkpoint::{Checkpoint, VERSION};
 use mosix_criu::images::messages::RegFile;
@@ -34,7 +34,7 @@ use crate::{Event, Home, MoveOrder, POLL_INTERVAL, TREE_TIMEOUT, adopt, handle_o
 static STAGINGS: Mutex<BTreeMap<PathBuf, bool>> = Mutex::new(BTreeMap::new());
 
 fn stagings() -> MutexGuard<'static, BTreeMap<PathBuf, bool>> {
-    STAGINGS.lock().unwrap_or_else(PoisonError::into_inner)
+    STAGINGS.lock()
 }
 
 /// A directory in which the images of a checkpoint are expected.

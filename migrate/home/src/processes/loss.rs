@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use libc::STDERR_FILENO;
 use mosix_api::format::clean;
-use mosix_eligibility::eligible::Descriptor;
+use mosix_api::stored::layout::Descriptor;
 use mosix_eligibility::judging::parent_of;
 use mosix_sys::fd_table;
 use nix::unistd::User;

@@ -3,40 +3,20 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
+use mosix_api::stored::archive::{Archive, Identity, Owner, Seen};
 
-use super::{Archive, Owner};
+use super::{expect_same_owner, open_bundle, pack, tree, unpack, user};
 use crate::store;
 
 /// logind empties these when the last session of their user ends. `mosixd` keeps one open, but not through a shutdown.
 const EMPTIED_BY_LOGIND: [&str; 2] = ["/dev/shm", "/run/user"];
 
-/// Tells a file or directory from a later one at its path, also after a reboot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Identity {
-    inode: u64,
-    born: SystemTime,
-}
-
-impl Identity {
-    /// `None` if nothing is there, or if its file system has no birth times.
-    pub(super) fn of(path: &Path) -> Option<Self> {
-        let found = fs::symlink_metadata(path).ok()?;
-        Some(Self { inode: found.ino(), born: found.created().ok()? })
-    }
-}
-
-/// When the original was last known to be in place.
-#[derive(Debug, Serialize, Deserialize)]
-struct Seen {
-    /// A [`store::boot`].
-    boot: String,
-    identity: Option<Identity>,
-    /// Somebody has deleted all of it.
-    is_deleted: bool,
+/// `None` if nothing is there, or if its file system has no birth times.
+pub(super) fn identity(path: &Path) -> Option<Identity> {
+    let found = fs::symlink_metadata(path).ok()?;
+    Some(Identity { inode: found.ino(), born: found.created().ok()? })
 }
 
 /// An archive on disk.
@@ -53,12 +33,12 @@ impl Saved<'_> {
     /// Puts back what a boot has deleted. If the user `insists`, it puts back all files that are missing.
     pub(crate) fn provide(&self, has_rebooted: bool, insists: bool) -> Result<()> {
         let seen = self.seen();
-        self.archive.expect_same_owner(self.owner, seen.identity)?;
-        let is_lost = seen.boot != store::boot() && (seen.identity.is_none() || seen.identity != Identity::of(&self.archive.path));
+        expect_same_owner(self.archive, self.owner, seen.identity)?;
+        let is_lost = seen.boot != store::boot() && (seen.identity.is_none() || seen.identity != identity(&self.archive.path));
         if insists {
-            self.archive.unpack(self.owner, &self.file, false)?;
+            unpack(self.archive, self.owner, &self.file, false)?;
         } else if is_lost && !seen.is_deleted {
-            self.archive.unpack(self.owner, &self.latest(), has_rebooted)?;
+            unpack(self.archive, self.owner, &self.latest(), has_rebooted)?;
         } else if seen.is_deleted || seen.boot == store::boot() {
             return Ok(());
         }
@@ -78,10 +58,10 @@ impl Saved<'_> {
         if self.is_missing() {
             return self.mark(true);
         }
-        let bundle = self.archive.open(self.owner, &self.latest())?;
-        if self.archive.user(self.owner).run(|| Ok(self.archive.tree().lacks_any_of(bundle.manifest())))? {
+        let bundle = open_bundle(self.archive, self.owner, &self.latest())?;
+        if user(self.archive, self.owner).run(|| Ok(tree(self.archive).lacks_any_of(bundle.manifest())))? {
             let new = self.file.with_extension("new");
-            self.archive.pack(self.owner, &new, room).inspect_err(|_| _ = fs::remove_file(&new))?;
+            pack(self.archive, self.owner, &new, room).inspect_err(|_| _ = fs::remove_file(&new))?;
             fs::File::open(&new)?.sync_all()?;
             fs::rename(new, self.repacked())?;
         }
@@ -113,7 +93,7 @@ impl Saved<'_> {
     }
 
     fn mark(&self, is_deleted: bool) -> Result<()> {
-        store::store(&self.marker(), &Seen { boot: store::boot(), identity: Identity::of(&self.archive.path), is_deleted })
+        store::store(&self.marker(), &Seen { boot: store::boot(), identity: identity(&self.archive.path), is_deleted })
     }
 }
 
@@ -134,8 +114,8 @@ mod tests {
             let dir = top.path().join("run");
             fs::create_dir(&dir).unwrap();
             ["kept", "deleted"].iter().for_each(|name| fs::write(dir.join(name), name).unwrap());
-            let packed = Self { archive: Archive::of(&dir).unwrap(), top, boot: store::boot() };
-            packed.archive.pack(packed.saved().owner, &packed.saved().file, u64::MAX).unwrap();
+            let packed = Self { archive: crate::archive::describe(&dir).unwrap(), top, boot: store::boot() };
+            pack(&packed.archive, packed.saved().owner, &packed.saved().file, u64::MAX).unwrap();
             packed
         }
 

@@ -8,16 +8,16 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use mosix_api::stored::manifest::{Contents, History, Name, contents_of, parent};
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, mknodat, renameat_with};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use crate::copy::bundle::Writer;
-use crate::copy::manifest::{Contents, Name, contents_of, parent};
 use crate::copy::plan::{Plan, Step};
 use crate::copy::tree::{Scan, Tree, inode, is_same_version};
 use crate::copy::workspace::Workspace;
-use crate::copy::{Bundle, History, attributes, change, contents, processes};
+use crate::copy::{Bundle, attributes, change, contents, processes};
 
 /// The temporary path of each new file. A new directory is staged with everything in it.
 pub(crate) type Staged<'a> = BTreeMap<&'a OsStr, PathBuf>;

@@ -11,8 +11,9 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lgetxattr, llistxattr, lremovexattr, lsetxattr, utimensat};
 use rustix::io::Errno;
 
+use mosix_api::stored::manifest::Attributes;
+
 use crate::copy::change;
-use crate::copy::manifest::Attributes;
 
 /// Followed by `access` or `default`.
 pub(crate) const ACL_PREFIX: &[u8] = b"system.posix_acl_";

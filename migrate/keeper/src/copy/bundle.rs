@@ -1,28 +1,20 @@
-//! The archive of a tree, in format 1. tar can read it, because it ignores what follows its end.
-//!
-//! | part | content |
-//! |---|---|
-//! | archive | [`crate::copy::pax`] |
-//! | index | an [`Index`], encoded with postcard |
-//! | footer | the index's length and XXH3 as little-endian `u64`, and [`MAGIC`] |
+//! Writes and reads the [archive](mosix_api::stored::archive) of a tree.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
-use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 
 use anyhow::{Context, Result, ensure};
-use serde::{Deserialize, Serialize};
+use mosix_api::stored::archive::{Index, Location, MAGIC};
+use mosix_api::stored::manifest::{Contents, Entry, History, Manifest, Name};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::copy::manifest::{Contents, Entry, Manifest, Name};
 use crate::copy::pax::{self, Member};
 use crate::copy::tree::{Scan, Tree, describe, has_links, inode, is_same_version};
-use crate::copy::{History, change, contents};
+use crate::copy::{change, contents};
 
-const MAGIC: [u8; 8] = *b"MOSIXcp1";
 const FOOTER_BYTES: u64 = 24;
 const MAX_INDEX_BYTES: u64 = 1 << 30;
 /// Maximum number of attempts to read a file that another process writes.
@@ -33,20 +25,6 @@ const MAX_ATTEMPTS: u32 = 8;
 pub struct Bundle {
     file: File,
     index: Index,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Index {
-    manifest: Manifest,
-    locations: BTreeMap<Name, Location>,
-    history: History,
-}
-
-/// The extents of a regular file follow each other in the archive, from `offset` on.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Location {
-    offset: u64,
-    extents: Vec<Range<u64>>,
 }
 
 /// Writes a tree to an empty file, in at most `limit` bytes. Sockets are left out. The caller syncs the file.

@@ -10,7 +10,7 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
-use crate::copy::manifest::Contents;
+use mosix_api::stored::manifest::Contents;
 
 const BLOCK: u64 = 4096;
 const CHUNK: u64 = 64 * BLOCK;

@@ -6,14 +6,14 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::manifest::{Contents, Entries, Manifest, Name, contents_of};
 use rustix::process::geteuid;
 
 use crate::copy::apply::{Staged, Update, create_file};
-use crate::copy::manifest::{Contents, Entries, Name, contents_of};
 use crate::copy::plan::{self, Plan, Step};
 use crate::copy::tree::{Scan, inode};
 use crate::copy::workspace::{INCOMPLETE, Workspace};
-use crate::copy::{Bundle, Manifest, Tree, change};
+use crate::copy::{Bundle, Tree, change};
 
 /// Treatment of the files that the destination has. A [vacant](Tree::is_vacant) one gets the whole tree under each rule.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +93,7 @@ fn prepare(bundle: &Bundle, tree: &Tree, rule: Rule<'_>, is_vacant: bool) -> Res
         Rule::Add => plan::merge(&Entries::new(), &job, &local.entries)?,
         Rule::KeepAll => plan::restore(&job, &local.entries, false),
         Rule::KeepNewer => plan::restore(&job, &local.entries, true),
-        Rule::Merge { taken_ms, .. } => plan::merge(&history.common(&job, &local, taken_ms), &job, &local.entries)?,
+        Rule::Merge { taken_ms, .. } => plan::merge(&super::history::common(history, &job, &local, taken_ms), &job, &local.entries)?,
     };
     if let Some(top) = job.get(OsStr::new("")).filter(|_| is_vacant) {
         plan.insert(Name::new(), Step::Adjust(top.attributes.clone()));

@@ -5,7 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `manifest`, `history` | descriptions of a tree, and of its earlier versions |
+//! | `history` | what a copy and its original had in common |
 //! | `plan` | the decision, a pure function of three manifests |
 //! | `bundle`, `pax` | the archive |
 //! | `tree`, `contents`, `attributes` | files on disk |
@@ -17,7 +17,6 @@ mod attributes;
 mod bundle;
 mod contents;
 mod history;
-mod manifest;
 mod merge;
 mod pax;
 mod plan;
@@ -29,8 +28,7 @@ mod user;
 mod workspace;
 
 pub use bundle::{Bundle, pack};
-pub use history::History;
-pub use manifest::Manifest;
+pub(crate) use history::record_arrival;
 pub use merge::{Outcome, Rule, remove, unpack};
 pub use plan::Conflict;
 pub use processes::is_in_use;

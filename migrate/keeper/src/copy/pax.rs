@@ -7,8 +7,9 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 
+use mosix_api::stored::manifest::Attributes;
+
 use crate::copy::attributes::ACL_PREFIX;
-use crate::copy::manifest::Attributes;
 
 pub(crate) const BLOCK: usize = 512;
 /// tar reads in records of this size. One that is all zeros ends the archive.

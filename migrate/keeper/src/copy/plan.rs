@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
-use crate::copy::manifest::{Attributes, Entries, Entry, Name, contents_of, parent};
+use mosix_api::stored::manifest::{Attributes, Entries, Entry, Name, contents_of, parent};
 
 /// Maximum number of names in the message of a [`Conflict`].
 const MAX_NAMED: usize = 10;

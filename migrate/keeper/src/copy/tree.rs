@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use xxhash_rust::xxh3::xxh3_128;
 
+use mosix_api::stored::manifest::{Contents, Entries, Entry, Manifest, Name, contents_of};
+
 use crate::copy::history::is_before;
-use crate::copy::manifest::{Contents, Entries, Entry, Manifest, Name, contents_of};
 use crate::copy::workspace::{INCOMPLETE, is_reserved};
 use crate::copy::{attributes, contents};
 

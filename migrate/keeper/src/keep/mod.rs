@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Site;
 use crate::joint::Pace;
-use crate::launch::Launch;
+use crate::launch;
 use crate::links::Examination;
 use crate::store::Folder;
 use crate::store::output::Log;
@@ -88,13 +88,13 @@ pub(crate) fn start(site: &Site, folder: &Folder) -> Result<()> {
     let _lock = folder.lock("keeper")?;
     detach(site, 1)?;
     let _cgroup = OwnCgroup::enter(site, folder)?;
-    let mut launch = Launch::load(folder)?.context("the job has been removed")?;
+    let mut launch = launch::load(folder)?.context("the job has been removed")?;
     let has_run = folder.record()?.is_some_and(|record| !record.roots.is_empty());
-    let (pid, outputs) = launch.spawn(&site.limits)?;
+    let (pid, outputs) = launch::spawn(&launch, &site.limits)?;
     let commit = || {
         if has_run {
-            let why = if launch.has_rebooted() { "its home went down" } else { "its keeper was killed" };
-            Log::open(folder)?.append(Stream::Stderr, launch.take_retry(folder, why)?.as_bytes())?;
+            let why = if launch::has_rebooted(&launch) { "its home went down" } else { "its keeper was killed" };
+            Log::open(folder)?.append(Stream::Stderr, launch::take_retry(&mut launch, folder, why)?.as_bytes())?;
         }
         let streams = streams::Streams::of_outputs(outputs)?;
         crate::answer(Ok(pid));
@@ -115,7 +115,7 @@ impl OwnCgroup {
     /// Ends the processes of the last attempt first.
     fn enter(site: &Site, folder: &Folder) -> Result<Option<Self>> {
         const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
-        if Launch::load(folder)?.is_none_or(|launch| launch.retries() == 0) {
+        if launch::load(folder)?.is_none_or(|launch| launch.start.retries == 0) {
             return Ok(None);
         }
         let dir = site.cgroups[2].join(folder.0.file_name().context("the job has no name")?);

@@ -14,7 +14,8 @@ use nix::unistd::{Pid, getpgid, tcsetpgrp};
 use super::Order;
 use super::streams::Streams;
 use crate::images::Images;
-use crate::links::Examination;
+use crate::layout;
+use crate::links::{Examination, fifo, semaphores};
 use crate::restorer::Restorer;
 use crate::save::TYPED;
 use crate::store::{Folder, load};
@@ -32,10 +33,10 @@ pub(super) fn provide_files(site: &Site, folder: &Folder, order: &Order, job: &E
     );
     let has_rebooted = layout.boot != crate::store::kernel_boot();
     for saved in job.archives(folder) {
-        saved.provide(has_rebooted, order.force && (saved.is_missing() || layout.misses_file_below(&saved.archive.path)))?;
+        saved.provide(has_rebooted, order.force && (saved.is_missing() || layout::misses_file_below(layout, &saved.archive.path)))?;
     }
-    job.links.fifos.iter().try_for_each(|fifo| fifo.provide(layout))?;
-    layout.expect_as_saved(order.force)?;
+    job.links.fifos.iter().try_for_each(|fifo| fifo::provide(fifo, layout))?;
+    layout::expect_as_saved(layout, order.force)?;
     Ok(manifest)
 }
 
@@ -74,7 +75,7 @@ pub(super) fn restore(
     };
     let mut ends = streams.for_criu(layout)?;
     for semaphore in &job.links.semaphores {
-        ends.push(semaphore.open(layout)?);
+        ends.push(semaphores::open(semaphore, layout)?);
     }
     let inherit: Vec<_> = ends.iter().map(|(key, fd)| (key.clone(), fd.as_fd())).collect();
     let restorer = Restorer {

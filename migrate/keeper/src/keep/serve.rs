@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_api::jobs::{Input, Stream};
+use mosix_api::stored::job::{Launch, Progress};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{WaitOptions, wait};
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -17,9 +18,9 @@ use super::signals::Signals;
 use super::streams::Streams;
 use super::{Reply, Request};
 use crate::Site;
-use crate::launch::Launch;
+use crate::launch;
+use crate::store::Folder;
 use crate::store::output::{Log, RECORD_BYTES};
-use crate::store::{Folder, Progress};
 
 /// Between attempts to write to a full log or disk.
 const RETRY_MS: u16 = 200;
@@ -61,8 +62,8 @@ impl Keeper {
         })?;
         listener.set_nonblocking(true)?;
         let progress = folder.progress()?;
-        let mut launch = Launch::load(folder)?.filter(|launch| launch.retries() > 0);
-        launch.iter_mut().filter(|launch| launch.has_rebooted()).try_for_each(|launch| launch.store(folder))?;
+        let mut launch = launch::load(folder)?.filter(|launch| launch.start.retries > 0);
+        launch.iter_mut().filter(|launch| launch::has_rebooted(launch)).try_for_each(|launch| launch::store(launch, folder))?;
         Ok(Self {
             folder: folder.clone(),
             launch: launch.map(|launch| (launch, site.limits.clone())),
@@ -159,14 +160,16 @@ impl Keeper {
     }
 
     fn may_retry(&self) -> bool {
-        self.launch.as_ref().is_some_and(|(launch, _)| launch.retries() > 0) && self.progress.statuses.is_empty() && !self.is_superseded()
+        self.launch.as_ref().is_some_and(|(launch, _)| launch.start.retries > 0)
+            && self.progress.statuses.is_empty()
+            && !self.is_superseded()
     }
 
     fn retry(&mut self, streams: &mut Streams) -> Result<()> {
         let (launch, cgroups) = self.launch.as_mut().context("it has no command")?;
-        let line = launch.take_retry(&self.folder, "a process was lost with its node")?;
+        let line = launch::take_retry(launch, &self.folder, "a process was lost with its node")?;
         self.unwritten.push_back((Stream::Stderr, line.into()));
-        let (pid, outputs) = launch.spawn(cgroups)?;
+        let (pid, outputs) = launch::spawn(launch, cgroups)?;
         *streams = Streams::of_outputs(outputs).inspect_err(|_| super::kill_descendants())?;
         // After a resume the record may have several.
         let mut recorded = std::mem::take(&mut self.roots).into_values();

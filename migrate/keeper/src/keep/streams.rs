@@ -7,10 +7,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use anyhow::Result;
 use mosix_api::jobs::Stream;
+use mosix_api::stored::layout::Layout;
 use mosix_criu::images::sockets::inherit_key;
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
-use crate::layout::Layout;
 use crate::store::Folder;
 
 pub(super) struct Streams {

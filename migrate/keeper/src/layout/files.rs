@@ -7,47 +7,16 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use mosix_api::stored::layout::{Layout, Use, UsedFile, Version};
 use mosix_eligibility::facts::Group;
 use nix::fcntl::{FcntlArg, fcntl};
-use serde::{Deserialize, Serialize};
 
-use super::Layout;
 use crate::images::is_copy;
 
 /// Each node has its own copy of these.
 const SYSTEM: [&str; 5] = ["/usr", "/bin", "/sbin", "/lib", "/lib64"];
 /// A boot empties these.
 const VOLATILE: [&str; 4] = ["/tmp", "/dev/shm", "/run/lock", "/run"];
-
-/// How a job uses a file. If in several ways, the last one counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum Use {
-    /// It may open it later.
-    Argument,
-    /// A program or library, of which the checkpoint has a copy.
-    Program,
-    /// A directory, or a file that it only appends to: others may change it.
-    Place,
-    /// It depends on the contents.
-    Contents,
-    ReadLock,
-    WriteLock,
-}
-
-/// A file or directory of a job.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct UsedFile {
-    #[serde(with = "mosix_api::checkpoint::any_path")]
-    path: PathBuf,
-    how: Use,
-    /// Device and inode.
-    id: (u64, u64),
-    is_remote: bool,
-    version: Version,
-}
-
-/// Size and time of modification.
-type Version = (u64, i64, i64);
 
 fn version(found: &Metadata) -> Version {
     (found.len(), found.mtime(), found.mtime_nsec())
@@ -94,98 +63,84 @@ pub(super) fn used_by(group: &Group) -> Vec<UsedFile> {
     }
     let is_kernels = |path: &Path| ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/dev/shm");
     let named = all.into_iter().filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !is_kernels(path) && !is_copy(path));
-    named.filter_map(|(path, how)| UsedFile::describe(path, how)).collect()
+    named.filter_map(|(path, how)| describe(path, how)).collect()
 }
 
-impl UsedFile {
-    fn describe(path: PathBuf, how: Use) -> Option<Self> {
-        let (found, is_remote) = look(&path)?;
-        Some(Self { path, how, id: (found.dev(), found.ino()), is_remote, version: version(&found) })
-    }
-
-    /// A directory that the job may write to later.
-    pub(super) fn possible(dir: PathBuf) -> Option<Self> {
-        // Below `/usr` only this use makes the nodes compare more than the name.
-        Self::describe(dir, Use::Contents)
-    }
+fn describe(path: PathBuf, how: Use) -> Option<UsedFile> {
+    let (found, is_remote) = look(&path)?;
+    Some(UsedFile { path, how, id: (found.dev(), found.ino()), is_remote, version: version(&found) })
 }
 
-impl Layout {
-    /// Adds the temporary files that these processes of the job name, its root first. This searches their memory.
-    pub fn add_temporary_files(&mut self, pids: &[i32]) {
-        let mut named = super::temporary::named_by(pids, self.uid);
-        named.retain(|path| !is_copy(path) && self.files.iter().all(|file| file.path != *path));
-        self.files.extend(named.into_iter().filter_map(|path| UsedFile::describe(path, Use::Argument)));
-    }
+/// A directory that the job may write to later.
+pub(super) fn possible(dir: PathBuf) -> Option<UsedFile> {
+    // Below `/usr` only this use makes the nodes compare more than the name.
+    describe(dir, Use::Contents)
+}
 
-    /// On another node: fails unless that has all files of the job that are not below `taken`.
-    pub fn expect_shared(&self, taken: &[PathBuf]) -> Result<()> {
-        ensure!(!self.has_network, "the job has sockets or FIFOs that work only at its home");
-        let is_same_kernel = self.boot == crate::store::kernel_boot();
-        for file in self.files.iter().filter(|file| !taken.iter().any(|dir| file.path.starts_with(dir))) {
-            let (name, is_system) = (file.path.display(), SYSTEM.iter().any(|dir| file.path.starts_with(dir)));
-            let is_same = |(found, is_remote): (Metadata, bool)| match is_system {
-                true => file.how < Use::Contents || version(&found) == file.version,
-                false => found.ino() == file.id.1 && (is_remote || file.is_remote || is_same_kernel && found.dev() == file.id.0),
-            };
-            let hint = if is_system { "install the same software" } else { "`handover --take` copies directories" };
-            ensure!(look(&file.path).is_some_and(is_same), "it does not share {name} with the job's home: {hint}");
-            ensure!(file.how < Use::ReadLock, "the job has a lock on {name}, which cannot pass to another node");
-        }
-        Ok(())
-    }
+/// Adds the temporary files that these processes of the job name, its root first. This searches their memory.
+pub fn add_temporary_files(layout: &mut Layout, pids: &[i32]) {
+    let mut named = super::temporary::named_by(pids, layout.uid);
+    named.retain(|path| !is_copy(path) && layout.files.iter().all(|file| file.path != *path));
+    layout.files.extend(named.into_iter().filter_map(|path| describe(path, Use::Argument)));
+}
 
-    /// Before a restore: fails if the job would find its files missing or locked, or, unless `may_differ`, changed.
-    pub(crate) fn expect_as_saved(&self, may_differ: bool) -> Result<()> {
-        let needed = || self.files.iter().filter(|file| file.how >= Use::Place);
-        let find = |UsedFile { path, .. }: &UsedFile| {
-            let saved = self.archives.iter().map(|archive| &archive.path).find(|saved| path.starts_with(saved));
-            let remedy =
-                saved.map_or("mount its file system".into(), |it| format!("get all saved files of {} with `resume --force`", it.display()));
-            look(path).with_context(|| format!("{} is missing: put it back, or {remedy}", path.display()))
+/// On another node: fails unless that has all files of the job that are not below `taken`.
+pub fn expect_shared(layout: &Layout, taken: &[PathBuf]) -> Result<()> {
+    ensure!(!layout.has_network, "the job has sockets or FIFOs that work only at its home");
+    let is_same_kernel = layout.boot == crate::store::kernel_boot();
+    for file in layout.files.iter().filter(|file| !taken.iter().any(|dir| file.path.starts_with(dir))) {
+        let (name, is_system) = (file.path.display(), SYSTEM.iter().any(|dir| file.path.starts_with(dir)));
+        let is_same = |(found, is_remote): (Metadata, bool)| match is_system {
+            true => file.how < Use::Contents || version(&found) == file.version,
+            false => found.ino() == file.id.1 && (is_remote || file.is_remote || is_same_kernel && found.dev() == file.id.0),
         };
-        // Missing files are reported first, because the job cannot do without them.
-        for (file, (found, _)) in needed().zip(needed().map(find).collect::<Result<Vec<_>>>()?) {
-            let name = file.path.display();
-            // Taking a lock file often truncates it.
-            let is_empty = found.len() == 0 && file.version.0 == 0;
-            let has_changed = if file.how >= Use::Contents { version(&found) != file.version } else { found.len() < file.version.0 };
-            if has_changed && found.is_file() && !is_empty && !may_differ {
-                bail!("{name} has changed since the job was saved. With `resume --force` the job continues at its old offset");
-            }
-            ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
+        let hint = if is_system { "install the same software" } else { "`handover --take` copies directories" };
+        ensure!(look(&file.path).is_some_and(is_same), "it does not share {name} with the job's home: {hint}");
+        ensure!(file.how < Use::ReadLock, "the job has a lock on {name}, which cannot pass to another node");
+    }
+    Ok(())
+}
+
+/// Before a restore: fails if the job would find its files missing or locked, or, unless `may_differ`, changed.
+pub(crate) fn expect_as_saved(layout: &Layout, may_differ: bool) -> Result<()> {
+    let needed = || layout.files.iter().filter(|file| file.how >= Use::Place);
+    let find = |UsedFile { path, .. }: &UsedFile| {
+        let saved = layout.archives.iter().map(|archive| &archive.path).find(|saved| path.starts_with(saved));
+        let remedy =
+            saved.map_or("mount its file system".into(), |it| format!("get all saved files of {} with `resume --force`", it.display()));
+        look(path).with_context(|| format!("{} is missing: put it back, or {remedy}", path.display()))
+    };
+    // Missing files are reported first, because the job cannot do without them.
+    for (file, (found, _)) in needed().zip(needed().map(find).collect::<Result<Vec<_>>>()?) {
+        let name = file.path.display();
+        // Taking a lock file often truncates it.
+        let is_empty = found.len() == 0 && file.version.0 == 0;
+        let has_changed = if file.how >= Use::Contents { version(&found) != file.version } else { found.len() < file.version.0 };
+        if has_changed && found.is_file() && !is_empty && !may_differ {
+            bail!("{name} has changed since the job was saved. With `resume --force` the job continues at its old offset");
         }
-        Ok(())
+        ensure!(file.how < Use::ReadLock || can_lock(&file.path, file.how == Use::WriteLock)?, "another process has locked {name}");
     }
+    Ok(())
+}
 
-    /// Whether a file or directory without which the job cannot resume is missing at or below this path.
-    pub(crate) fn misses_file_below(&self, top: &Path) -> bool {
-        self.files.iter().any(|file| file.how >= Use::Place && file.path.starts_with(top) && look(&file.path).is_none())
-    }
+/// Whether a file or directory without which the job cannot resume is missing at or below this path.
+pub(crate) fn misses_file_below(layout: &Layout, top: &Path) -> bool {
+    layout.files.iter().any(|file| file.how >= Use::Place && file.path.starts_with(top) && look(&file.path).is_none())
+}
 
-    /// Whether this job has a lock on a file that the other one uses.
-    pub(crate) fn locks_file_of(&self, other: &Self) -> bool {
-        self.files.iter().any(|file| file.how >= Use::ReadLock && other.files.iter().any(|used| used.id == file.id))
-    }
-
-    /// Whether the job uses this directory, or anything in it.
-    pub fn has_files_below(&self, dir: &Path) -> bool {
-        self.files.iter().any(|file| file.path.starts_with(dir))
-    }
-
-    /// What a reboot would delete: the user's directories in `/tmp` or on a tmpfs that the job uses, and its other files there.
-    pub(crate) fn volatile(&self) -> Vec<PathBuf> {
-        let is_users = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == self.uid);
-        let highest = |file: &UsedFile| {
-            let base = VOLATILE.iter().map(Path::new).find(|dir| file.path.starts_with(dir)).or_else(|| memory_mount(file))?;
-            let below = file.path.ancestors().take_while(|path| *path != base);
-            Some(below.filter(is_users).last().or(file.path.is_file().then_some(&file.path))?.to_owned())
-        };
-        let mut all: Vec<PathBuf> = self.files.iter().filter_map(highest).collect();
-        all.sort();
-        all.dedup_by(|inner, outer| inner.starts_with(outer));
-        all
-    }
+/// What a reboot would delete: the user's directories in `/tmp` or on a tmpfs that the job uses, and its other files there.
+pub(crate) fn volatile(layout: &Layout) -> Vec<PathBuf> {
+    let is_users = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == layout.uid);
+    let highest = |file: &UsedFile| {
+        let base = VOLATILE.iter().map(Path::new).find(|dir| file.path.starts_with(dir)).or_else(|| memory_mount(file))?;
+        let below = file.path.ancestors().take_while(|path| *path != base);
+        Some(below.filter(is_users).last().or(file.path.is_file().then_some(&file.path))?.to_owned())
+    };
+    let mut all: Vec<PathBuf> = layout.files.iter().filter_map(highest).collect();
+    all.sort();
+    all.dedup_by(|inner, outer| inner.starts_with(outer));
+    all
 }
 
 /// Whether a reboot deletes this file or directory.

@@ -1,150 +1,91 @@
-//! What connects a job with its machine. A keeper takes over its terminal and standard streams, and [`files`] are opened again by path. Any other
+//! What connects a job with its machine. A keeper takes over its terminal and standard streams, and files are opened again by path. Any other
 //! connection refuses the job, unless it is one of its [`links`](crate::links).
 
-pub mod files;
+mod files;
 mod temporary;
 mod writable;
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
-use files::UsedFile;
 use mosix_api::jobs::Stream;
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_api::stored::layout::{Descriptor, End, Layout};
+use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_eligibility::facts::{Fd, Group};
 use mosix_model::Features;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys::fd_of;
-use serde::{Deserialize, Serialize};
 
-pub(crate) use self::files::is_volatile;
+pub use self::files::{add_temporary_files, expect_shared};
+pub(crate) use self::files::{expect_as_saved, is_volatile, misses_file_below, volatile};
+pub use self::writable::add_writable_directories;
 use crate::rights::Rights;
-use crate::store::{Folder, load};
+use crate::store::{self, Folder};
 
 /// In the image directory.
 pub(crate) const FILE: &str = "layout.json";
 /// These have the descriptors of their command, and only wait for it.
 const WRAPPERS: [&str; 3] = ["sudo", "su", "runuser"];
 
-/// A job as it runs, or as it was saved.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Layout {
-    /// The user of all its processes.
-    pub uid: u32,
-    /// The group of the first one.
-    pub gid: u32,
-    /// The IDs of all its threads.
-    pub pids: Vec<i32>,
-    /// Resident memory.
-    pub memory_bytes: u64,
-    /// What its keeper takes over.
-    pub ends: Vec<End>,
-    /// What it uses by path.
-    pub files: Vec<UsedFile>,
-    /// It has sockets or FIFOs that work only on this machine.
-    pub has_network: bool,
-    /// The kernel's boot ID, during which the device numbers of `files` hold.
-    pub boot: String,
-    /// Those of the CPU on which it was saved.
-    pub features: Features,
-    /// The directories and files of the archives beside its images, in their order.
-    pub archives: Vec<crate::archive::Archive>,
-    /// Its first process leads a session.
-    pub leads_session: bool,
+/// Of a saved job.
+pub fn load(folder: &Folder) -> Result<Layout> {
+    store::load(&folder.images().join(FILE))?.with_context(|| format!("{} is missing or incomplete", folder.images().display()))
 }
 
-/// The job's end of a stream.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct End {
-    /// Which one.
-    pub stream: Stream,
-    /// CRIU's names of it.
-    pub(crate) keys: Vec<String>,
-    pub(crate) fds: Vec<Descriptor>,
+/// When the archives of a saved job were complete.
+pub fn time_ms(folder: &Folder) -> Result<u64> {
+    let written = std::fs::metadata(folder.images().join(FILE))?.modified()?;
+    Ok(written.duration_since(std::time::UNIX_EPOCH)?.as_millis().try_into()?)
 }
 
-impl End {
-    /// It is a deleted file, in which cron collects output.
-    pub(crate) fn is_file(&self) -> bool {
-        self.keys.iter().any(|key| key.starts_with("file["))
-    }
-
-    pub(crate) fn link(&self) -> Option<String> {
-        self.fds.first().map(|Descriptor { pid, fd }| format!("/proc/{pid}/fd/{fd}"))
-    }
-}
-
-impl Layout {
-    /// Of a saved job.
-    pub fn load(folder: &Folder) -> Result<Self> {
-        load(&folder.images().join(FILE))?.with_context(|| format!("{} is missing or incomplete", folder.images().display()))
-    }
-
-    /// When the archives of a saved job were complete.
-    pub fn time_ms(folder: &Folder) -> Result<u64> {
-        let written = std::fs::metadata(folder.images().join(FILE))?.modified()?;
-        Ok(written.duration_since(std::time::UNIX_EPOCH)?.as_millis().try_into()?)
-    }
-
-    pub(crate) fn of(plan: &Plan, group: &Group, is_held: bool) -> Result<Self> {
-        let members: BTreeSet<i32> = plan.members().map(|member| member.pid).collect();
-        let mut ends: Vec<End> =
-            plan.tty.iter().map(|tty| End { stream: Stream::Terminal, keys: plan.external_terminals(), fds: tty.fds.clone() }).collect();
-        for channel in &plan.channels {
-            let Some(at) = channel.fds.iter().min_by_key(|at| at.fd) else { continue };
-            let fd = group.members().filter(|member| member.pid == at.pid).flat_map(|member| &member.fds).find(|fd| fd.fd == at.fd);
-            let fd = fd.context(MoveError::transient("a process of the job has just exited"))?;
-            // A running job may have given the other end to a child that came and went during the examination.
-            if !is_held && fd.link.starts_with("pipe:[") && fd.holders.iter().all(|holder| members.contains(&holder.pid)) {
-                continue;
-            }
-            let stream =
-                stream_of(channel, (at.pid, fd), &members, &ends).with_context(|| format!("descriptor {} of process {}", at.fd, at.pid))?;
-            ends.extend(stream.map(|stream| End { stream, keys: vec![channel.key.clone()], fds: channel.fds.clone() }));
+pub(crate) fn describe(plan: &Plan, group: &Group, is_held: bool) -> Result<Layout> {
+    let members: BTreeSet<i32> = plan.members().map(|member| member.pid).collect();
+    let mut ends: Vec<End> =
+        plan.tty.iter().map(|tty| End { stream: Stream::Terminal, keys: plan.external_terminals(), fds: tty.fds.clone() }).collect();
+    for channel in &plan.channels {
+        let Some(at) = channel.fds.iter().min_by_key(|at| at.fd) else { continue };
+        let fd = group.members().filter(|member| member.pid == at.pid).flat_map(|member| &member.fds).find(|fd| fd.fd == at.fd);
+        let fd = fd.context(MoveError::transient("a process of the job has just exited"))?;
+        // A running job may have given the other end to a child that came and went during the examination.
+        if !is_held && fd.link.starts_with("pipe:[") && fd.holders.iter().all(|holder| members.contains(&holder.pid)) {
+            continue;
         }
-        expect_self_contained(group, &members, &ends)?;
-        Ok(Self {
-            uid: plan.root.uid,
-            gid: plan.root.gid,
-            pids: members.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).chain(group.ended.iter().copied()).collect(),
-            memory_bytes: plan.memory_bytes(),
-            files: files::used_by(group),
-            has_network: plan.has_network || plan.channels.iter().any(is_bound_to_node),
-            boot: crate::store::kernel_boot(),
-            features: Features::default(),
-            archives: Vec::new(),
-            leads_session: plan.root.sid == plan.root.pid,
-            ends,
-        })
+        let stream =
+            stream_of(channel, (at.pid, fd), &members, &ends).with_context(|| format!("descriptor {} of process {}", at.fd, at.pid))?;
+        ends.extend(stream.map(|stream| End { stream, keys: vec![channel.key.clone()], fds: channel.fds.clone() }));
     }
+    expect_self_contained(group, &members, &ends)?;
+    Ok(Layout {
+        uid: plan.root.uid,
+        gid: plan.root.gid,
+        pids: members.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).chain(group.ended.iter().copied()).collect(),
+        memory_bytes: plan.memory_bytes(),
+        files: files::used_by(group),
+        has_network: plan.has_network || plan.channels.iter().any(is_bound_to_node),
+        boot: crate::store::kernel_boot(),
+        features: Features::default(),
+        archives: Vec::new(),
+        leads_session: plan.root.sid == plan.root.pid,
+        ends,
+    })
+}
 
-    /// Runs `work` on a thread with the job's user and group.
-    pub(crate) fn as_user<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        crate::copy::User::new((self.uid, self.gid), None).run(work)
-    }
+/// Runs `work` on a thread with the job's user and group.
+pub(crate) fn as_user<T: Send>(layout: &Layout, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    crate::copy::User::new((layout.uid, layout.gid), None).run(work)
+}
 
-    /// The paths of its archives.
-    pub fn archived(&self) -> Vec<std::path::PathBuf> {
-        self.archives.iter().map(|archive| archive.path.clone()).collect()
-    }
-
-    /// What CRIU must leave out.
-    pub(crate) fn external(&self) -> Vec<String> {
-        self.ends.iter().filter(|end| end.stream == Stream::Terminal || end.is_file()).flat_map(|end| end.keys.clone()).collect()
-    }
-
-    /// Whether no process of this node has one of its PIDs.
-    pub fn are_pids_free(&self) -> bool {
-        let groups: BTreeSet<i32> = procfs::pids()
-            .unwrap_or_default()
-            .into_iter()
-            .filter_map(|pid| Stat::of_thread(pid, pid).ok())
-            .flat_map(|it| [it.pgid(), it.session()])
-            .flatten()
-            .collect();
-        !self.pids.iter().any(|pid| groups.contains(pid) || std::fs::exists(format!("/proc/{pid}")).unwrap_or(true))
-    }
+/// Whether no process of this node has one of its PIDs.
+pub fn are_pids_free(layout: &Layout) -> bool {
+    let groups: BTreeSet<i32> = procfs::pids()
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|pid| Stat::of_thread(pid, pid).ok())
+        .flat_map(|it| [it.pgid(), it.session()])
+        .flatten()
+        .collect();
+    !layout.pids.iter().any(|pid| groups.contains(pid) || std::fs::exists(format!("/proc/{pid}")).unwrap_or(true))
 }
 
 /// `None` if CRIU restores it by itself.

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use mosix_api::stored::layout::Layout;
 use mosix_sys::procfs;
 
-use super::files::UsedFile;
-use super::{Layout, temporary};
+use super::{files, temporary};
 
 /// The kernel's directories, and those whose contents end with a boot or a login.
 const IGNORED: [&str; 6] = ["/proc", "/sys", "/dev", "/tmp", "/run/lock", "/run/user"];
@@ -24,34 +24,32 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-impl Layout {
-    /// Adds the highest directories that these processes of the job could write to, for [`Self::expect_shared`]. The directories for
-    /// temporary files count only if the job names a path in them.
-    pub fn add_writable_directories(&mut self, pids: &[i32]) -> Result<()> {
-        let status = pids.iter().flat_map(|pid| procfs::text(pid, "status"));
-        let groups = status.flat_map(|status| procfs::list(procfs::field(&status, "Groups").unwrap_or_default()).collect::<Vec<u32>>());
-        let user = User { uid: self.uid, groups: groups.chain([self.gid]).collect() };
-        let deadline = Instant::now() + TIME_LIMIT;
-        let mut found = temporary::directories_named_by(pids);
-        let table = procfs::mountinfo("self")?;
-        let visible: BTreeMap<PathBuf, _> = procfs::mounts(&table).map(|mount| (mount.mount_point(), mount)).collect();
-        for (top, mount) in &visible {
-            if is_ignored(top) || PSEUDO.contains(&mount.kind) || mount.options.split(',').any(|option| option == "ro") {
-                continue;
-            }
-            if LOCAL.contains(&mount.kind) {
-                user.search(top, |dir| visible.contains_key(dir), deadline, &mut found)?;
-            } else {
-                found.push(top.clone());
-            }
+/// Adds the highest directories that these processes of the job could write to, for [`expect_shared`](super::expect_shared). The directories for
+/// temporary files count only if the job names a path in them.
+pub fn add_writable_directories(layout: &mut Layout, pids: &[i32]) -> Result<()> {
+    let status = pids.iter().flat_map(|pid| procfs::text(pid, "status"));
+    let groups = status.flat_map(|status| procfs::list(procfs::field(&status, "Groups").unwrap_or_default()).collect::<Vec<u32>>());
+    let user = User { uid: layout.uid, groups: groups.chain([layout.gid]).collect() };
+    let deadline = Instant::now() + TIME_LIMIT;
+    let mut found = temporary::directories_named_by(pids);
+    let table = procfs::mountinfo("self")?;
+    let visible: BTreeMap<PathBuf, _> = procfs::mounts(&table).map(|mount| (mount.mount_point(), mount)).collect();
+    for (top, mount) in &visible {
+        if is_ignored(top) || PSEUDO.contains(&mount.kind) || mount.options.split(',').any(|option| option == "ro") {
+            continue;
         }
-        for dir in found {
-            let described = UsedFile::possible(dir.clone());
-            ensure!(described.is_some() || matches!(dir.try_exists(), Ok(false)), "cannot examine {}", dir.display());
-            self.files.extend(described);
+        if LOCAL.contains(&mount.kind) {
+            user.search(top, |dir| visible.contains_key(dir), deadline, &mut found)?;
+        } else {
+            found.push(top.clone());
         }
-        Ok(())
     }
+    for dir in found {
+        let described = files::possible(dir.clone());
+        ensure!(described.is_some() || matches!(dir.try_exists(), Ok(false)), "cannot examine {}", dir.display());
+        layout.files.extend(described);
+    }
+    Ok(())
 }
 
 fn is_ignored(path: &Path) -> bool {

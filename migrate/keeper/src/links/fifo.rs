@@ -5,26 +5,14 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::links::{Fifo, Links};
 use mosix_criu::images::queues::empty_fifo;
 use mosix_eligibility::facts::{Fd, Group};
 use mosix_protocol::local::MoveError;
 use rustix::fs::{CWD, Mode, chmod, mkfifoat};
-use serde::{Deserialize, Serialize};
 
-use super::Links;
-use crate::layout::Layout;
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Fifo {
-    #[serde(with = "mosix_api::checkpoint::any_path")]
-    path: PathBuf,
-    /// Device and inode.
-    id: (u64, u64),
-    owner: u32,
-    mode: u32,
-    /// CRIU dumps the contents only with a reader.
-    is_read: bool,
-}
+use crate::layout;
 
 pub(super) fn is_fifo(fd: &Fd) -> bool {
     fd.mode & libc::S_IFMT == libc::S_IFIFO && fd.leads_there && fd.flags & libc::O_PATH == 0
@@ -56,16 +44,14 @@ pub(super) fn keep_contents_once(dumps: &[(PathBuf, &Links)]) -> Result<()> {
     Ok(())
 }
 
-impl Fifo {
-    /// Creates the FIFO if a boot has deleted it, and fails if something else has its name.
-    pub(crate) fn provide(&self, layout: &Layout) -> Result<()> {
-        let (name, mode) = (self.path.display(), Mode::from_raw_mode(self.mode));
-        if self.owner == layout.uid && self.path.symlink_metadata().is_err() {
-            let create = || Ok(mkfifoat(CWD, &self.path, mode).and_then(|()| chmod(&self.path, mode))?);
-            layout.as_user(create).with_context(|| format!("cannot create the FIFO {name}"))?;
-        }
-        let is_same = self.path.symlink_metadata().is_ok_and(|found| found.file_type().is_fifo() && found.uid() == self.owner);
-        ensure!(is_same, "{name} is not a FIFO of user {}: put that back", self.owner);
-        Ok(())
+/// Creates the FIFO if a boot has deleted it, and fails if something else has its name.
+pub(crate) fn provide(fifo: &Fifo, layout: &Layout) -> Result<()> {
+    let (name, mode) = (fifo.path.display(), Mode::from_raw_mode(fifo.mode));
+    if fifo.owner == layout.uid && fifo.path.symlink_metadata().is_err() {
+        let create = || Ok(mkfifoat(CWD, &fifo.path, mode).and_then(|()| chmod(&fifo.path, mode))?);
+        layout::as_user(layout, create).with_context(|| format!("cannot create the FIFO {name}"))?;
     }
+    let is_same = fifo.path.symlink_metadata().is_ok_and(|found| found.file_type().is_fifo() && found.uid() == fifo.owner);
+    ensure!(is_same, "{name} is not a FIFO of user {}: put that back", fifo.owner);
+    Ok(())
 }

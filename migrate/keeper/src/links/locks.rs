@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use mosix_api::stored::links::Partner;
 use mosix_eligibility::facts::Group;
-
-use super::Partner;
 
 /// The kernel names no process for a wait of `F_OFD_SETLKW`. Such a wait counts only if the jobs are held, since that interrupts their own.
 pub(super) fn waiters(group: &Group, is_held: bool) -> Result<Vec<Partner>> {
@@ -16,7 +15,7 @@ pub(super) fn waiters(group: &Group, is_held: bool) -> Result<Vec<Partner>> {
     }
     let table = std::fs::read_to_string("/proc/locks")?;
     let waits = table.lines().filter(|line| line.contains("->")).filter_map(parse).filter(|(pid, _)| *pid > 0 || is_held);
-    Ok(waits.filter_map(|(pid, file)| Some(Partner::new(pid, "waits for the lock on", locked.get(file)?))).collect())
+    Ok(waits.filter_map(|(pid, file)| Some(super::partner(pid, "waits for the lock on", locked.get(file)?))).collect())
 }
 
 /// PID and file of a line that ends like `WRITE 4711 fe:00:1234 0 EOF`.

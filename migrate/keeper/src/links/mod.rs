@@ -1,7 +1,7 @@
 //! What links a job to other jobs of its node: connections, FIFOs, locks and mapped files. A link survives if both of its ends are stopped
 //! before either is dumped, and restored before either runs.
 
-mod fifo;
+pub(crate) mod fifo;
 mod locks;
 mod rules;
 pub(crate) mod semaphores;
@@ -13,16 +13,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::links::{Links, Partner, UnixConnection};
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::Group;
 use mosix_eligibility::judging::judge_job;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::Stat;
 use serde::{Deserialize, Serialize};
+pub(crate) use unix::capture_sockets;
 pub use unix::connect;
 
 use crate::archive;
-use crate::layout::Layout;
+use crate::layout;
 use crate::store::{self, Folder};
 
 /// In the image directory.
@@ -36,37 +39,9 @@ pub struct Examination {
     pub(crate) links: Links,
 }
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Links {
-    /// The same for all jobs that were saved together.
-    pub(crate) batch: Option<u64>,
-    /// The [`store::boot`] in which it was examined.
-    pub(crate) boot: String,
-    /// Inode of its PID namespace.
-    namespace: u64,
-    /// The foreground process group, if its first process is an interactive shell.
-    pub(crate) foreground: Option<i32>,
-    pub(crate) tcp: Vec<tcp::Connection>,
-    pub(crate) unix: Vec<unix::Connection>,
-    pub(crate) fifos: Vec<fifo::Fifo>,
-    pub(crate) semaphores: Vec<semaphores::Semaphore>,
-    partners: Vec<Partner>,
-}
-
-/// A process outside the job that must be saved with it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Partner {
-    pid: i32,
-    /// The reason, as a sentence.
-    why: String,
-}
-
-impl Partner {
-    fn new(pid: i32, action: &str, path: &str) -> Self {
-        let name = Stat::read(pid).map(|stat| stat.name().to_owned()).unwrap_or_default();
-        Self { pid, why: format!("process {pid} ({name}) {action} {path}") }
-    }
+fn partner(pid: i32, action: &str, path: &str) -> Partner {
+    let name = Stat::read(pid).map(|stat| stat.name().to_owned()).unwrap_or_default();
+    Partner { pid, why: format!("process {pid} ({name}) {action} {path}") }
 }
 
 impl Examination {
@@ -86,46 +61,44 @@ impl Examination {
     pub(crate) fn of(roots: &[i32], is_held: bool) -> Result<Self> {
         let (first, others) = roots.split_first().context("the job has just ended")?;
         let (plan, group) = judge_job(*first, others, is_held)?;
-        Ok(Self { layout: Layout::of(&plan, &group, is_held)?, links: Links::of(&plan, &group, is_held)? })
+        Ok(Self { layout: layout::describe(&plan, &group, is_held)?, links: find(&plan, &group, is_held)? })
     }
 
     /// Reads that of a saved job. A job without the file has no links.
     pub fn load(folder: &Folder) -> Result<Self> {
-        Ok(Self { layout: Layout::load(folder)?, links: store::load(&folder.images().join(FILE))?.unwrap_or_default() })
+        Ok(Self { layout: layout::load(folder)?, links: store::load(&folder.images().join(FILE))?.unwrap_or_default() })
     }
 
     /// What CRIU must leave out.
     pub(crate) fn external(&self) -> Vec<String> {
         let semaphores = self.links.semaphores.iter().map(|semaphore| semaphore.key.clone());
-        self.layout.external().into_iter().chain(semaphores).chain(self.links.unix.iter().map(unix::Connection::external)).collect()
+        self.layout.external().into_iter().chain(semaphores).chain(self.links.unix.iter().map(UnixConnection::external)).collect()
     }
 }
 
-impl Links {
-    fn of(plan: &Plan, group: &Group, is_held: bool) -> Result<Self> {
-        let members: BTreeSet<i32> = group.members().map(|member| member.pid).chain(group.ended.iter().copied()).collect();
-        let mut partners = locks::waiters(group, is_held)?;
-        for member in group.members() {
-            for map in member.maps.iter().filter(|map| map.shared && map.writable) {
-                partners.extend(map.holders.iter().map(|pid| Partner::new(*pid, "shares the mapped file", &map.name)));
-            }
-            for fd in member.fds.iter().filter(|fd| fifo::is_fifo(fd)) {
-                partners.extend(fd.inode_holders.iter().map(|pid| Partner::new(*pid, "shares the FIFO", &fd.link)));
-            }
+fn find(plan: &Plan, group: &Group, is_held: bool) -> Result<Links> {
+    let members: BTreeSet<i32> = group.members().map(|member| member.pid).chain(group.ended.iter().copied()).collect();
+    let mut partners = locks::waiters(group, is_held)?;
+    for member in group.members() {
+        for map in member.maps.iter().filter(|map| map.shared && map.writable) {
+            partners.extend(map.holders.iter().map(|pid| partner(*pid, "shares the mapped file", &map.name)));
         }
-        partners.retain(|partner| !members.contains(&partner.pid));
-        Ok(Self {
-            batch: None,
-            boot: store::boot(),
-            namespace: std::fs::metadata("/proc/self/ns/pid")?.ino(),
-            foreground: crate::shell::is_interactive(group.root.pid).then_some(group.root.tpgid),
-            tcp: tcp::connections(group, is_held)?,
-            unix: unix::connections(plan, group, is_held)?,
-            fifos: fifo::fifos(group)?,
-            semaphores: semaphores::semaphores(group)?,
-            partners,
-        })
+        for fd in member.fds.iter().filter(|fd| fifo::is_fifo(fd)) {
+            partners.extend(fd.inode_holders.iter().map(|pid| partner(*pid, "shares the FIFO", &fd.link)));
+        }
     }
+    partners.retain(|partner| !members.contains(&partner.pid));
+    Ok(Links {
+        batch: None,
+        boot: store::boot(),
+        namespace: std::fs::metadata("/proc/self/ns/pid")?.ino(),
+        foreground: crate::shell::is_interactive(group.root.pid).then_some(group.root.tpgid),
+        tcp: tcp::connections(group, is_held)?,
+        unix: unix::connections(plan, group, is_held)?,
+        fifos: fifo::fifos(group)?,
+        semaphores: semaphores::semaphores(group)?,
+        partners,
+    })
 }
 
 /// Makes the images of jobs that have just been dumped agree about the data in transit.

@@ -7,19 +7,12 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::layout::Layout;
+use mosix_api::stored::links::Semaphore;
 use mosix_eligibility::facts::{Group, Mapping};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use serde::{Deserialize, Serialize};
 
-use crate::layout::Layout;
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Semaphore {
-    /// CRIU's name of the file, which it leaves to the keeper.
-    pub(super) key: String,
-    #[serde(with = "mosix_api::checkpoint::any_path")]
-    path: PathBuf,
-}
+use crate::layout;
 
 /// The present name of a semaphore that is mapped under a deleted one.
 pub(crate) fn name_of(map: &Mapping) -> Option<PathBuf> {
@@ -39,12 +32,10 @@ pub(super) fn semaphores(group: &Group) -> Result<Vec<Semaphore>> {
     Ok(found.into_iter().map(|(key, path)| Semaphore { key, path }).collect())
 }
 
-impl Semaphore {
-    /// Opens the file for CRIU.
-    pub(crate) fn open(&self, layout: &Layout) -> Result<(String, OwnedFd)> {
-        let open = || Ok(File::options().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(&self.path)?);
-        let file = layout.as_user(open).with_context(|| format!("cannot open the semaphore {}", self.path.display()))?;
-        ensure!(file.metadata()?.uid() == layout.uid, "{} belongs to another user: remove it", self.path.display());
-        Ok((self.key.clone(), file.into()))
-    }
+/// Opens the file for CRIU.
+pub(crate) fn open(semaphore: &Semaphore, layout: &Layout) -> Result<(String, OwnedFd)> {
+    let open = || Ok(File::options().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(&semaphore.path)?);
+    let file = layout::as_user(layout, open).with_context(|| format!("cannot open the semaphore {}", semaphore.path.display()))?;
+    ensure!(file.metadata()?.uid() == layout.uid, "{} belongs to another user: remove it", semaphore.path.display());
+    Ok((semaphore.key.clone(), file.into()))
 }

@@ -1,44 +1,27 @@
 //! TCP connections with both ends on this node. CRIU carries each end.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use mosix_api::stored::links::{Links, TcpConnection};
 use mosix_criu::images::queues::TcpEnd;
 use mosix_eligibility::facts::Group;
 use mosix_protocol::local::MoveError;
 use mosix_sys::{procfs, sys};
 use nix::sys::socket::{setsockopt, sockopt};
-use serde::{Deserialize, Serialize};
 
-use super::Links;
-
-/// The job's end of a connection.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Connection {
-    pub(super) pid: i32,
-    inode: u64,
-    pub(super) local: SocketAddr,
-    pub(super) remote: SocketAddr,
-    /// False for UDP, and while TCP opens or closes the connection.
-    is_established: bool,
-}
-
-impl Connection {
-    pub(super) fn is_peer_of(&self, other: &Self) -> bool {
-        self.is_established && other.is_established && (self.local, self.remote) == (other.remote, other.local)
-    }
-}
-
-pub(super) fn connections(group: &Group, is_held: bool) -> Result<Vec<Connection>> {
+pub(super) fn connections(group: &Group, is_held: bool) -> Result<Vec<TcpConnection>> {
     let established = std::cell::LazyCell::new(local_peers);
     let mut found = BTreeMap::new();
     for (pid, fd) in group.members().flat_map(|member| member.fds.iter().map(|fd| (member.pid, fd))) {
         let Some(socket) = &fd.inet else { continue };
         ensure!(!is_held || socket.waiting == 0, MoveError::transient(format!("process {pid} has not accepted a connection")));
         if let Some((local, remote)) = socket.flows.iter().find_map(|flow| Some((flow.local, flow.remote?))) {
-            found.insert(fd.inode, Connection { pid, inode: fd.inode, local, remote, is_established: established.contains_key(&fd.inode) });
+            found.insert(
+                fd.inode,
+                TcpConnection { pid, inode: fd.inode, local, remote, is_established: established.contains_key(&fd.inode) },
+            );
         }
     }
     Ok(found.into_values().collect())
@@ -73,7 +56,7 @@ pub(super) fn join(dumps: &[(PathBuf, &Links)]) -> Result<()> {
 }
 
 /// Lets the connections of processes that are about to be killed vanish. In TIME_WAIT, their addresses would keep the job from resuming.
-pub(crate) fn silence(pids: &[i32], connections: &[Connection]) {
+pub(crate) fn silence(pids: &[i32], connections: &[TcpConnection]) {
     for pid in pids.iter().copied().filter(|_| !connections.is_empty()) {
         let is_saved = |fd: &i32| procfs::inode_of(pid, *fd).is_some_and(|inode| connections.iter().any(|end| end.inode == inode));
         for socket in procfs::fds(pid).unwrap_or_default().into_iter().filter(is_saved).flat_map(|fd| sys::fd_of(pid, fd)) {

@@ -12,6 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use mosix_api::checkpoint::{self, Checkpoint};
 use mosix_api::jobs::Stream;
+use mosix_api::stored::job::Frozen;
+use mosix_api::stored::layout::Layout;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::Group;
 use mosix_criu::freezer::{Freezer, JOB_PREFIX, enter_or_gone};
@@ -21,13 +23,14 @@ use mosix_protocol::local::MoveError;
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::procfs::{self, Stat};
 use serde::{Deserialize, Serialize};
-pub use settle::Frozen;
+use settle::set_frozen;
 pub(crate) use settle::settle;
+pub use settle::{expect_untouched, frozen};
 
 use self::dump::JobDumper;
-use crate::archive::{self, Archive};
+use crate::archive;
 use crate::joint::Pace;
-use crate::layout::{self, Layout};
+use crate::layout;
 use crate::links::{self, Examination};
 use crate::store::output::{self, Log};
 use crate::store::{Folder, store};
@@ -70,7 +73,7 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
     // Containers can share a cgroup, and have jobs of the same name.
     let freezer = Freezer::known(own.join(format!("{JOB_PREFIX}{}-{:x}", record.name, std::time::UNIX_EPOCH.elapsed()?.as_nanos())));
     let mut frozen = Frozen { epoch: record.ledger.epoch, freezer: freezer.dir().to_owned(), processes: 0 };
-    frozen.store(folder)?;
+    set_frozen(&frozen, folder)?;
     gather(site, &order.roots, &own, &freezer)?;
     let attributes = Group::at_home(Cpus::of(0)?).with_cpu_clocks(site.cpu_clocks);
     let mut dumper = JobDumper { site, roots: &order.roots, dir: &dir, freezer: &freezer, pace, job: before };
@@ -82,10 +85,10 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
     let mut layout = Layout { features: site.features, ..dumper.job.layout };
     let mut members = freezer.members();
     members.sort_by_key(|pid| *pid != root);
-    layout.add_temporary_files(&members);
+    layout::add_temporary_files(&mut layout, &members);
     let mut links = dumper.job.links;
     links.batch = batch;
-    links.capture_sockets(&dir)?;
+    links::capture_sockets(&mut links, &dir)?;
     store(&dir.join(links::FILE), &links)?;
     if layout.ends.iter().any(|end| end.stream == Stream::Terminal) {
         terminals::dissolve_session(&dir, root)?;
@@ -93,11 +96,11 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
     terminals::prepare(&dir, true)?;
     external::prepare(&dir, &layout.external())?;
     save_streams(folder, &dir, &layout, order.take.is_some())?;
-    let paths = order.take.clone().map_or_else(|| crate::results::with_taken(layout.volatile(), folder), Ok)?;
+    let paths = order.take.clone().map_or_else(|| crate::results::with_taken(layout::volatile(&layout), folder), Ok)?;
     for (index, path) in paths.iter().enumerate() {
         expect_no_walk(&members, path)?;
-        let archive = Archive::of(path)?.with_groups_of(root)?;
-        room -= archive.pack((layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
+        let archive = archive::with_groups_of(archive::describe(path)?, root)?;
+        room -= archive::pack(&archive, (layout.uid, layout.gid), &archive::file_in(&dir, index), room)?;
         layout.archives.push(archive);
     }
     store(&dir.join(layout::FILE), &layout)?;
@@ -111,7 +114,7 @@ pub(crate) fn save(site: &Site, folder: &Folder, order: &Order, batch: Option<u6
         ..Checkpoint::default()
     };
     frozen.processes = mosix_transfer::checkpoint::complete(&dir, &folder.images(), known)?.processes.len();
-    frozen.store(folder)?;
+    set_frozen(&frozen, folder)?;
     Ok(layout)
 }
 

@@ -2,21 +2,21 @@
 //! `mosixctl attach`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::jobs::{Bytes, Stream};
+use mosix_api::stored::job::{Frozen, Record};
+use mosix_api::stored::ledger::State;
 use mosix_criu::freezer::{Freezer, enter_or_gone};
 use mosix_criu::images::signals::pending_and_blocked;
 use mosix_stub::stub_image::OWN_MEMORY;
 use mosix_stub::{End, KeptMemory, Lender, Member, Watcher};
 use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys;
-use serde::{Deserialize, Serialize};
 
 use crate::links::{Examination, tcp};
-use crate::store::{Folder, Record, State, load, store};
+use crate::store::{Folder, load, store};
 use crate::{Site, shell};
 
 const FILE: &str = "frozen.json";
@@ -24,36 +24,25 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// For the arguments of `attach`, at the end of a stub's memory.
 const ARGUMENT_BYTES: u64 = 16 << 10;
 
-/// An original that has not been settled.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Frozen {
-    pub(super) epoch: u32,
-    pub(super) freezer: PathBuf,
-    /// Their number in the images.
-    pub(super) processes: usize,
+/// `None` if the job has none.
+pub fn frozen(folder: &Folder) -> Result<Option<Frozen>> {
+    load(&folder.0.join(FILE))
 }
 
-impl Frozen {
-    /// `None` if the job has none.
-    pub fn load(folder: &Folder) -> Result<Option<Self>> {
-        load(&folder.0.join(FILE))
-    }
+pub(super) fn set_frozen(frozen: &Frozen, folder: &Folder) -> Result<()> {
+    store(&folder.0.join(FILE), frozen)
+}
 
-    pub(super) fn store(&self, folder: &Folder) -> Result<()> {
-        store(&folder.0.join(FILE), self)
-    }
-
-    /// Fails if a process has been killed or signalled, of which the images know nothing.
-    pub fn expect_untouched(&self, folder: &Folder) -> Result<()> {
-        let members = Freezer::known(&self.freezer).read_members()?;
-        let saved = |pid: i32| pending_and_blocked(&folder.images(), procfs::innermost_pid(pid)?).ok();
-        let is_untouched = |pid: &i32| match procfs::status(*pid).map(|status| status.pending & of_users()) {
-            Ok(pending) => pending == 0 || saved(*pid).is_some_and(|saved| pending & !saved == 0),
-            Err(_) => false,
-        };
-        ensure!(members.len() == self.processes && members.iter().all(is_untouched), "the job got a signal while it was being saved");
-        Ok(())
-    }
+/// Fails if a process has been killed or signalled, of which the images know nothing.
+pub fn expect_untouched(frozen: &Frozen, folder: &Folder) -> Result<()> {
+    let members = Freezer::known(&frozen.freezer).read_members()?;
+    let saved = |pid: i32| pending_and_blocked(&folder.images(), procfs::innermost_pid(pid)?).ok();
+    let is_untouched = |pid: &i32| match procfs::status(*pid).map(|status| status.pending & of_users()) {
+        Ok(pending) => pending == 0 || saved(*pid).is_some_and(|saved| pending & !saved == 0),
+        Err(_) => false,
+    };
+    ensure!(members.len() == frozen.processes && members.iter().all(is_untouched), "the job got a signal while it was being saved");
+    Ok(())
 }
 
 /// The mask of the signals that must not reach a job while it is saved.
@@ -64,7 +53,7 @@ fn of_users() -> u64 {
 
 pub(crate) fn settle(site: &Site, folder: &Folder) -> Result<()> {
     let _lock = folder.lock("save")?;
-    let Some(frozen) = Frozen::load(folder)? else { return Ok(()) };
+    let Some(frozen) = frozen(folder)? else { return Ok(()) };
     let (freezer, record) = (Freezer::known(&frozen.freezer), folder.record()?.context("the job has lost its record")?);
     if record.ledger.supersedes(frozen.epoch) {
         if let Err(error) = release_links(folder, &record, &frozen, &freezer.members()) {

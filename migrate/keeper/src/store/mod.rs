@@ -14,69 +14,24 @@
 
 mod commit;
 pub mod output;
-mod state;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
 pub use commit::commit;
-use mosix_api::jobs::{Stream, Taken};
+use mosix_api::stored::job::{Progress, Record, VERSION};
+use mosix_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-pub use state::{Ledger, State, Verdict};
 
-/// Of the directory's content.
-pub const VERSION: u32 = 1;
 /// The files besides the images that a handover copies.
 pub const HISTORY: [&str; 3] = [PROGRESS, output::LOG, output::DELIVERED];
 const RECORD: &str = "job.json";
 const PROGRESS: &str = "progress.json";
-
-/// A job.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Record {
-    /// [`VERSION`].
-    pub version: u32,
-    /// Its name, unique in the cluster.
-    pub name: String,
-    /// When it got that, in ms since 1970. This tells it from a job of a reinstalled node.
-    pub created_ms: u64,
-    /// Its user.
-    pub uid: u32,
-    /// Its group.
-    pub gid: u32,
-    /// Its command line.
-    pub command: String,
-    /// The name of its first program. Empty in the records of earlier releases.
-    #[serde(default)]
-    pub program: String,
-    /// The processes whose parent the keeper has replaced, in the order of their pipeline.
-    pub roots: Vec<i32>,
-    /// What the keeper has taken over.
-    pub streams: Vec<Stream>,
-    /// Directories that it has taken along.
-    pub taken: Vec<Taken>,
-    /// Where it is.
-    pub ledger: Ledger,
-    /// A parked job resumes by itself, but not during this [`boot`].
-    pub resumes_after: Option<String>,
-    /// Why it has not resumed.
-    pub error: Option<String>,
-}
-
-/// What keepers have seen of a job.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Progress {
-    /// The status of each root that has ended, as of wait(2).
-    pub statuses: BTreeMap<i32, i32>,
-    /// The token of the last input, and how much of it was written.
-    pub last_input: (u64, usize),
-}
 
 /// The directory of a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -165,12 +120,5 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 
 /// Replaces a JSON file in one step, and returns when that is on disk.
 pub fn store(path: &Path, value: &impl Serialize) -> Result<()> {
-    let new = path.with_added_extension("new");
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(value)?).and_then(|()| file.sync_all())?;
-        fs::rename(&new, path)?;
-        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    durable::replace(path, &serde_json::to_vec(value)?).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result, ensure};
 use mosix_eligibility::judging::{is_ours, parent_of};
 use mosix_sys::procfs::{self, Stat};
@@ -36,7 +37,7 @@ pub(super) struct Job {
 
 impl Roster {
     pub(super) fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Result, ensure};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -58,7 +59,7 @@ impl Disk {
     }
 
     fn layout(&self) -> MutexGuard<'_, Layout> {
-        self.layout.lock().unwrap_or_else(PoisonError::into_inner)
+        self.layout.lock()
     }
 
     /// `None`: the request is refused.

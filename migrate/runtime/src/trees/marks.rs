@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use antidote::Mutex;
 use mosix_eligibility::facts::Mount;
 use mosix_files::is_local;
 use mosix_protocol::peer::TreeMark;
@@ -33,7 +33,7 @@ impl Scan {
     pub(super) fn new() -> Self {
         let table = procfs::mountinfo("self").unwrap_or_default();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
-        let cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = CACHE.lock();
         let marks = if cache.0 == table { cache.1.clone() } else { BTreeMap::new() };
         drop(cache);
         let is_users = |options: &str| options.split(',').any(|option| option.strip_prefix("user_id=").is_some_and(|uid| uid != "0"));
@@ -74,7 +74,7 @@ impl Scan {
 
 impl Drop for Scan {
     fn drop(&mut self) {
-        *CACHE.lock().unwrap_or_else(PoisonError::into_inner) = (std::mem::take(&mut self.table), std::mem::take(&mut self.marks));
+        *CACHE.lock() = (std::mem::take(&mut self.table), std::mem::take(&mut self.marks));
     }
 }
 

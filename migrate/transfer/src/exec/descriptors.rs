@@ -8,7 +8,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_eligibility::eligible::{ChannelKind, Descriptor, Plan};
+use mosix_api::stored::layout::Descriptor;
+use mosix_eligibility::eligible::{ChannelKind, Plan};
 use mosix_sys::procfs;
 use mosix_sys::sys::is_same_description;
 use rustix::fs::{Mode, OFlags, SeekFrom, fcntl_getfl, fcntl_setfl};

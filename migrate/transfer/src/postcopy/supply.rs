@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::io::{BufWriter, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use antidote::{Mutex, MutexGuard};
 use anyhow::{Context, Result, anyhow, bail};
 use mosix_commit::MigrationId;
 use mosix_config::Config;
@@ -180,7 +181,7 @@ impl Supplier {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use mosix_api::jobs::JobRow;
+use mosix_api::stored::ledger::State;
 use mosix_eligibility::batch;
 use mosix_keeper::scope::{Table, command};
-use mosix_keeper::store::State;
 
 use crate::jobs::gather::{self, Anchor};
 use crate::jobs::{Caller, Jobs, blocking, list};

@@ -1,6 +1,7 @@
 //! Whether a drain hands a job over. Its user has not asked for that, so nothing that the job does later may depend on the node.
 
 use anyhow::{Result, ensure};
+use mosix_keeper::layout;
 
 use crate::jobs::saving::Saving;
 use crate::jobs::{Jobs, blocking, handover};
@@ -11,7 +12,7 @@ pub(super) async fn choose(jobs: &Jobs, all: &[Saving<'_>], index: usize) -> Res
     let (layout, pids) = (&all[index].examination.layout, all[index].processes.members.clone());
     // This spares most jobs the search.
     handover::choose(jobs, None, layout, &[]).await?;
-    let layout = blocking(layout, move |mut layout| layout.add_writable_directories(&pids).map(|()| layout)).await?;
+    let layout = blocking(layout, move |mut layout| layout::add_writable_directories(&mut layout, &pids).map(|()| layout)).await?;
     handover::choose(jobs, None, &layout, &[]).await
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Mutex;
 
+use antidote::Mutex;
 use anyhow::{Context, Result, bail};
 use mosix_commit::Record;
 use mosix_config::CgroupRoots;
@@ -14,8 +14,6 @@ use mosix_runtime::Node;
 use mosix_runtime::cgroups::{Membership, Mounts, Occupant, remove_in_background};
 use mosix_runtime::sys::has_ended;
 use mosix_sys::cgroup::Cgroup;
-
-use super::lock;
 
 pub(super) struct BodyFreezer {
     /// Root of the process tree.
@@ -93,7 +91,7 @@ impl BodyFreezer {
                 }
                 let membership = membership.touched_by(touched.iter(), &Mounts::read());
                 self.occupy(&membership)?;
-                lock(&self.others).insert(pid, membership);
+                self.others.lock().insert(pid, membership);
                 freezer.enter(pid).or_else(|error| if pid != self.pid && has_ended(pid) { Ok(()) } else { Err(error) })?;
             }
         }
@@ -102,7 +100,7 @@ impl BodyFreezer {
 
     /// Keeps cgroups from becoming empty when their processes leave them for the freezer.
     fn occupy(&self, membership: &Membership) -> Result<()> {
-        let mut occupants = lock(&self.occupants);
+        let mut occupants = self.occupants.lock();
         for dir in membership.watched() {
             if !occupants.contains_key(dir) {
                 let occupant = Occupant::of(dir).with_context(|| format!("the cgroup {} would be empty during the move", dir.display()))?;
@@ -113,7 +111,7 @@ impl BodyFreezer {
     }
 
     fn membership_of(&self, pid: i32) -> Membership {
-        lock(&self.others).get(&pid).unwrap_or(&self.membership).clone()
+        self.others.lock().get(&pid).unwrap_or(&self.membership).clone()
     }
 
     fn membership_without_freezer(&self) {
@@ -141,7 +139,7 @@ impl BodyFreezer {
             }
             pids.into_iter().for_each(|pid| self.membership_of(pid).restore(pid));
         }
-        lock(&self.occupants).clear();
+        self.occupants.lock().clear();
         self.remove();
     }
 

@@ -1,9 +1,9 @@
 //! Checks at the freeze that a body still matches its plan.
 
-use std::sync::Mutex;
-
+use antidote::Mutex;
 use anyhow::{Result, bail};
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor, Plan};
+use mosix_api::stored::layout::Descriptor;
+use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_eligibility::facts::{Facts, FactsError, Fingerprint, descendants};
 use mosix_eligibility::judging::{JudgeError, judge_held, judge_process};
 use mosix_protocol::agent::Placed;
@@ -11,7 +11,7 @@ use mosix_protocol::local::MoveError;
 use mosix_runtime::sys::has_ended;
 use mosix_transfer::send::Check;
 
-use super::{Body, lock};
+use super::Body;
 
 /// Checks that the plan, which was made while the process ran, still holds when the process is frozen. Otherwise the copy would lack files
 /// opened meanwhile.
@@ -41,14 +41,14 @@ impl<'a> StillAsPlanned<'a> {
         if !self.body.plan.fits(&plan) {
             bail!(MoveError::transient("the process opened or closed a file while it was being frozen; try again"));
         }
-        *lock(&self.body.found) = plan;
+        *self.body.found.lock() = plan;
         Ok(())
     }
 
     fn judge(&self, seen: Vec<(i32, Fingerprint)>) -> Result<()> {
         let stubs = self.body.stubs.known();
         self.compare(judge_process(self.body.pid, &stubs, &self.body.plan.channels))?;
-        *lock(&self.seen) = seen;
+        *self.seen.lock() = seen;
         Ok(())
     }
 }
@@ -82,15 +82,15 @@ impl Check for StillAsPlanned<'_> {
     fn before(&self) -> Result<()> {
         // Empty for a tree that is changing right now, which is then checked again.
         let now = fingerprints(self.body.pid).unwrap_or_default();
-        if still_holds(&self.body.found().channels, &lock(&self.seen), &now) {
-            *lock(&self.seen) = now;
+        if still_holds(&self.body.found().channels, &self.seen.lock(), &now) {
+            *self.seen.lock() = now;
             return Ok(());
         }
         self.judge(now)
     }
 
     fn held(&self) -> Result<Vec<Placed>> {
-        let seen = std::mem::take(&mut *lock(&self.seen));
+        let seen = std::mem::take(&mut *self.seen.lock());
         let known = placed(&self.body.found());
         if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&known, &seen) || !all_exist(&known, &seen) {
             let stubs = self.body.stubs.known();

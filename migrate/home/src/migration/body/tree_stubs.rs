@@ -1,15 +1,15 @@
 //! Stubs in a body's process tree. They stand for remote processes, and move along with the body.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use antidote::Mutex;
 use anyhow::Result;
 use mosix_eligibility::facts::descendants;
 use mosix_runtime::signal_queue::SignalQueue;
 use tokio::sync::{mpsc, oneshot};
 
-use super::lock;
 use crate::processes::MemberEvent;
 use crate::processes::stub_handoff::{HandoffRequest, StubHandoff};
 use crate::{Event, Home, stubs};
@@ -29,7 +29,7 @@ impl TreeStubs {
 
     /// All stubs that may be in the tree.
     pub(super) fn known(&self) -> BTreeSet<i32> {
-        lock(&self.known).clone()
+        self.known.lock().clone()
     }
 
     /// Borrows the stubs in this tree from their deputies: they are detached and move along.
@@ -44,8 +44,8 @@ impl TreeStubs {
             // Without an answer the deputy has ended, and its stubs with it.
             if let Ok(handoff) = answer.blocking_recv() {
                 let handoff = handoff?;
-                lock(&self.known).extend(&handoff.pids);
-                lock(&self.handoffs).push(handoff);
+                self.known.lock().extend(&handoff.pids);
+                self.handoffs.lock().push(handoff);
             }
         }
         Ok(())
@@ -53,29 +53,29 @@ impl TreeStubs {
 
     /// The borrowed stubs, each with the queue for its events.
     pub(super) fn borrowed(&self) -> Vec<(i32, Arc<SignalQueue>)> {
-        let handoffs = lock(&self.handoffs);
+        let handoffs = self.handoffs.lock();
         handoffs.iter().flat_map(|handoff| handoff.pids.iter().map(|pid| (*pid, handoff.signal_queue.clone()))).collect()
     }
 
     pub(super) fn has_borrowed(&self) -> bool {
-        !lock(&self.handoffs).is_empty()
+        !self.handoffs.lock().is_empty()
     }
 
     /// CRIU's names of the external files of the borrowed stubs.
     pub(super) fn external(&self) -> BTreeSet<String> {
-        lock(&self.handoffs).iter().flat_map(|handoff| handoff.external.clone()).collect()
+        self.handoffs.lock().iter().flat_map(|handoff| handoff.external.clone()).collect()
     }
 
     /// The body has left: tells the owners that the deputy with the queue `events` has their stubs' copies.
     pub(super) fn confirm(&self, events: &mpsc::Sender<Event>) {
-        for handoff in std::mem::take(&mut *lock(&self.handoffs)) {
+        for handoff in std::mem::take(&mut *self.handoffs.lock()) {
             let _ = handoff.back.send(events.clone());
         }
     }
 
     /// The body stays: the owners take their stubs back.
     pub(super) fn give_back(&self) {
-        lock(&self.handoffs).clear();
+        self.handoffs.lock().clear();
     }
 }
 

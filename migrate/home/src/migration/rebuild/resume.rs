@@ -5,11 +5,12 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use mosix_api::stored::layout::Descriptor;
 use mosix_attributes::Attribute;
 use mosix_attributes::carried::{Group, Restored};
 use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::DestinationEvent as On;
-use mosix_eligibility::eligible::{Channel, ChannelKind, Descriptor};
+use mosix_eligibility::eligible::{Channel, ChannelKind};
 use mosix_protocol::agent::{CHUNK_BYTES, Reach, ToAgent};
 use mosix_protocol::local::MoveError;
 use mosix_rebuild::{BuildError, Channels, Hooks};

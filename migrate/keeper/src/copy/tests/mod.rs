@@ -3,6 +3,7 @@
 mod cases;
 mod property;
 
+use mosix_api::stored::manifest::History;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::copy::{Bundle, History, Rule, Tree, User, pack, unpack};
+use crate::copy::{self, Bundle, Rule, Tree, User, pack, unpack};
 
 const USER: u32 = 4242;
 const OTHER_GROUP: u32 = 4300;
@@ -67,7 +68,7 @@ fn take(original: &Path, copy: &Path) -> History {
     fs::create_dir(copy).unwrap();
     unpack(&bundle, &Tree::directory(copy), Rule::Add).unwrap();
     let mut history = History::new(bundle.manifest().clone());
-    history.record_arrival(bundle.manifest(), &Tree::directory(copy)).unwrap();
+    copy::record_arrival(&mut history, bundle.manifest(), &Tree::directory(copy)).unwrap();
     history
 }
 

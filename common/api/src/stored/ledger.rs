@@ -1,4 +1,4 @@
-//! Decides where a job may run, without I/O. `tests/model.rs` checks it against all orders of crashes and lost messages.
+//! Decides where a job may run, without I/O. `tests/ledger_model.rs` checks it against all orders of crashes and lost messages.
 //!
 //! ```text
 //! old home                                   new home

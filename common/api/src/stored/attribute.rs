@@ -1,4 +1,4 @@
-//! Attributes of processes that home and holder mirror. `mosix-attributes` reads and sets them.
+//! Attributes of processes, which checkpoints and detached jobs keep, and which home and holder mirror. `mosix-attributes` reads and sets them.
 
 use mosix_sys::Cpus;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mosix_keeper::store::{Ledger, State, Verdict};
+use mosix_api::stored::ledger::{Ledger, State, Verdict};
 
 const NODES: usize = 3;
 const MAX_EPOCH: u32 = 4;
