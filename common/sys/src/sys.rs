@@ -150,7 +150,7 @@ pub fn resume_to_syscall(tid: pid_t) -> io::Result<()> {
 }
 
 /// The same, delivering a signal (0: none).
-pub(crate) fn deliver_and_resume_to_syscall(tid: pid_t, signal: c_int) -> io::Result<()> {
+pub fn deliver_and_resume_to_syscall(tid: pid_t, signal: c_int) -> io::Result<()> {
     ptrace(libc::PTRACE_SYSCALL, tid, 0, number(signal))
 }
 
@@ -285,6 +285,27 @@ pub fn signal_info(tid: pid_t) -> io::Result<SigInfo> {
     let mut info = SigInfo::queued(0, 0);
     ptrace(libc::PTRACE_GETSIGINFO, tid, 0, (&raw mut info).cast())?;
     Ok(info)
+}
+
+/// Replaces that.
+pub fn set_signal_info(tid: pid_t, mut info: SigInfo) -> io::Result<()> {
+    ptrace(libc::PTRACE_SETSIGINFO, tid, 0, (&raw mut info).cast())
+}
+
+/// `PTRACE_GETEVENTMSG`: the number that goes with the event at which a thread has stopped.
+pub fn event_message(tid: pid_t) -> io::Result<u64> {
+    let mut message = 0u64;
+    ptrace(libc::PTRACE_GETEVENTMSG, tid, 0, (&raw mut message).cast())?;
+    Ok(message)
+}
+
+/// The tracee that [`wait`] would report now, and whether it has ended. Fails with `ECHILD` if the calling thread has no such tracee or child.
+pub fn peek(pid: pid_t) -> io::Result<Option<(pid_t, bool)>> {
+    let (mut info, kind) = (SigInfo::queued(0, 0), if pid < 0 { libc::P_ALL } else { libc::P_PID });
+    let flags = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT | libc::__WALL | libc::__WNOTHREAD;
+    // SAFETY: the kernel writes one siginfo_t (128 bytes), the size of `SigInfo` (asserted below).
+    check(unsafe { libc::waitid(kind, pid.cast_unsigned(), (&raw mut info).cast(), flags) }.into())?;
+    Ok((info.pid != 0).then_some((info.pid, [libc::CLD_EXITED, libc::CLD_KILLED, libc::CLD_DUMPED].contains(&info.code))))
 }
 
 /// Waits for a tracee of the calling thread (`-1`: any). `None`: nothing to report (only with `block` false).

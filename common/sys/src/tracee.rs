@@ -13,7 +13,7 @@ use crate::signal_frame::Exit;
 use crate::sys::{self, End, SigInfo, Stop};
 
 /// The `syscall` instruction.
-pub(crate) const SYSCALL: [u8; 2] = [0x0f, 0x05];
+pub const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
 /// Polls this many times without sleeping: most answers come within some microseconds.
 const EAGER_POLLS: u32 = 200;

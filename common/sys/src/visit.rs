@@ -24,7 +24,7 @@ use crate::tracee::{self, Failure, Injector, ignore_gone};
 use crate::{partial, procfs, waits};
 
 /// `user_regs_struct::cs` of 64-bit user code.
-pub(crate) const CS_64: u64 = 0x33;
+pub const CS_64: u64 = 0x33;
 /// Offset of `rseq_cs` in `struct rseq`.
 const RSEQ_CS: u64 = 8;
 /// Rounds of looking for new threads.
