@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use rustix::thread::gettid;
 
+use crate::guest_tracer::{self, Connection, Request};
 use crate::visit::{BRIEF_TRACER, seize};
 
 /// Whether this kernel has that rule.
@@ -28,9 +29,20 @@ pub(crate) fn needs_tracer() -> bool {
 pub fn write(tid: i32, memory: &File, pieces: &[(u64, &[u8])]) -> io::Result<()> {
     let write_all = || pieces.iter().try_for_each(|(address, bytes)| memory.write_all_at(bytes, *address));
     match write_all() {
-        Err(error) if error.raw_os_error() == Some(libc::EIO) && needs_tracer() => while_tracing(tid, write_all),
+        Err(error) if error.raw_os_error() == Some(libc::EIO) && needs_tracer() => {
+            by_guest_tracer(tid, pieces).unwrap_or_else(|| while_tracing(tid, write_all))
+        }
         result => result,
     }
+}
+
+/// `None`: no guest's tracer traces the thread.
+fn by_guest_tracer(tid: i32, pieces: &[(u64, &[u8])]) -> Option<io::Result<()>> {
+    // The tracer itself must not wait for its own reply.
+    let is_other = |tracer: i32| tracer != gettid().as_raw_pid() && guest_tracer::is_one(tracer);
+    crate::procfs::status(tid).ok().filter(|status| is_other(status.tracer))?;
+    let (connection, inner) = Connection::to_tracer_of(tid)?;
+    Some(connection.ask(&Request::Write(inner, pieces.iter().map(|(address, bytes)| (*address, bytes.to_vec())).collect())).map(drop))
 }
 
 /// `PTRACE_DETACH` needs a stopped tracee, so the tracer is a thread that exits.

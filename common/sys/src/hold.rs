@@ -14,7 +14,6 @@ use std::time::Duration;
 use libc::user_regs_struct;
 
 use self::code::{BYTES, CODE, LEASE, RELEASED, RESUME, SLICE_NS, STATE, UNSTARTED};
-use crate::park::with_stopped;
 use crate::partial::{self, place};
 use crate::procfs::{self, maps, text};
 use crate::visit::{CS_64, Threads, VisitError, failed, interrupted_sequence, os, visit};
@@ -59,7 +58,7 @@ impl Hold {
             waits::repeat(pid)?;
             Self::divert(pid, now).map(|begun| hold = begun)
         };
-        with_stopped(pid, STOP_LIMIT, || (), work)?;
+        crate::visit::with_stopped(pid, STOP_LIMIT, work)?;
         Ok(hold)
     }
 

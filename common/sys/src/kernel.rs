@@ -67,7 +67,7 @@ pub fn missing_for_guests() -> Vec<&'static str> {
     let exists = |path| Path::new(path).exists();
     let probes = [
         (exists("/proc/sys/kernel/seccomp"), "seccomp (CONFIG_SECCOMP)"),
-        (crate::park::own_filters("self") == 0, "a service without a seccomp filter (SystemCallFilter=)"),
+        (crate::seccomp::own_filters("self") == 0, "a service without a seccomp filter (SystemCallFilter=)"),
         (exists("/proc/sys/kernel/ns_last_pid"), "checkpoints (CONFIG_CHECKPOINT_RESTORE)"),
         (exists("/proc/self/ns/pid"), "PID namespaces (CONFIG_PID_NS)"),
         (exists("/proc/self/ns/time"), "time namespaces (CONFIG_TIME_NS)"),

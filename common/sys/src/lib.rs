@@ -4,8 +4,7 @@
 //! * [`tracee`]: [`Injector`](tracee::Injector), by which a stopped process runs system calls.
 //! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
 //! * [`waits`]: calls that a stop has ended are made again.
-//! * [`park`]: a thread waits for its move before it makes a call.
-//! * [`held`]: a call that a supervisor holds is corrected, or its program started again.
+//! * [`guest_tracer`]: requests to the tracer that a guest always has. [`seccomp`]: filters.
 //! * [`pause`]: a process stands still for a while.
 //! * [`patience`]: a wait that a user can prolong has a limit.
 //! * [`priority`]: this process runs first while it moves another.
@@ -33,20 +32,20 @@ pub mod durable;
 #[doc(hidden)]
 pub mod fail_point;
 pub mod fd_table;
-pub mod held;
+pub mod guest_tracer;
 pub mod hold;
 pub mod job_namespace;
 pub mod keeper;
 pub mod kernel;
 pub mod memory_limits;
 pub mod modes;
-pub mod park;
 pub mod partial;
 pub mod path_text;
 pub mod patience;
 pub mod pause;
 pub mod priority;
 pub mod procfs;
+pub mod seccomp;
 mod signal_frame;
 pub mod sock_diag;
 mod stop_signal;

@@ -22,6 +22,7 @@ const GET_RSEQ: u32 = 0x420f;
 /// `PTRACE_SET_SYSCALL_USER_DISPATCH_CONFIG` and its counterpart.
 const SET_SYSCALL_DISPATCH: u32 = 0x4210;
 const GET_SYSCALL_DISPATCH: u32 = 0x4211;
+const GET_FILTER: u32 = 0x420c;
 const GETSIGMASK: u32 = 0x420a;
 const SETSIGMASK: u32 = 0x420b;
 
@@ -278,6 +279,25 @@ pub fn blocked(tid: pid_t) -> io::Result<u64> {
 /// Sets the blocked signals of a stopped thread.
 pub fn set_blocked(tid: pid_t, mut mask: u64) -> io::Result<()> {
     ptrace(SETSIGMASK, tid, size_of::<u64>(), (&raw mut mask).cast())
+}
+
+/// The seccomp filter of a stopped thread with this index; 0 is the oldest. `None`: it has fewer.
+pub fn seccomp_filter(tid: pid_t, index: usize) -> io::Result<Option<Vec<u8>>> {
+    // SAFETY: without a buffer the kernel only returns the number of instructions.
+    let count = match check(unsafe { libc::ptrace(GET_FILTER, tid, index, std::ptr::null_mut::<c_void>()) }) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL)) => return Ok(None),
+        count => count? as usize,
+    };
+    let mut program = vec![0_u8; count * size_of::<libc::sock_filter>()];
+    ptrace(GET_FILTER, tid, index, program.as_mut_ptr().cast()).map(|()| Some(program))
+}
+
+/// Installs a seccomp filter on the calling thread and its future children. They keep their protection against speculation as it is.
+pub fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
+    let len = u16::try_from(program.len() / size_of::<libc::sock_filter>()).map_err(io::Error::other)?;
+    let (program, flags) = (libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() }, libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW);
+    // SAFETY: the kernel only reads `program` and the `len` instructions to which it points.
+    check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) }).map(drop)
 }
 
 /// The signal a thread in a signal-delivery stop is about to get.

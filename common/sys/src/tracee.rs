@@ -15,6 +15,9 @@ use crate::sys::{self, End, SigInfo, Stop};
 /// The `syscall` instruction.
 pub const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
+/// The mask of a thread that blocks all signals: the kernel keeps SIGKILL and SIGSTOP out of it.
+pub const ALL_BLOCKED: u64 = !(1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1));
+
 /// Polls this many times without sleeping: most answers come within some microseconds.
 const EAGER_POLLS: u32 = 200;
 const POLL_PAUSE: Duration = Duration::from_micros(100);

@@ -8,6 +8,8 @@
 //! Signals are held back meanwhile and delivered afterwards. A restartable sequence (rseq) that was interrupted is aborted as
 //! by any preemption. A group-stopped process is stopped again afterwards.
 //!
+//! The threads of a guest are [borrowed](crate::guest_tracer) from its tracer, which continues their calls exactly.
+//!
 //! # Failing safely
 //!
 //! The tracer is a thread of its own that ends with the visit. So a thread that cannot be stopped (it waits in the kernel
@@ -18,6 +20,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use crate::guest_tracer::{Connection, Loan, Scope};
 use crate::signal_frame::SignalFrame;
 use crate::sys::{self, End, Stop, SyscallDispatch};
 use crate::tracee::{self, Failure, Injector, ignore_gone};
@@ -157,11 +160,6 @@ impl Stopped {
         self.dispatch.is_some()
     }
 
-    /// Replaces the result of the system call from which the thread is returning.
-    pub fn set_result(&mut self, value: u64) {
-        self.injector.base.rax = value;
-    }
-
     pub(crate) fn injector(&mut self) -> &mut Injector {
         &mut self.injector
     }
@@ -217,11 +215,49 @@ pub fn visit_blocked<T: Send>(
     unblock: impl FnOnce() + Send,
     work: impl FnOnce(&mut Stopped) -> Result<T, VisitError> + Send,
 ) -> Result<T, VisitError> {
+    let mut unblock = Some(unblock);
+    let mut unblock = move || unblock.take().map_or((), |unblock| unblock());
+    let _loan = borrow(pid, threads, limit, &mut unblock)?;
     as_tracer(pid, || {
         let mut stopped = arrive(pid, threads, limit, unblock)?;
         let result = work(&mut stopped);
         let left = leave_after(stopped, || ());
         result.and_then(|value| left.map(|()| value))
+    })
+}
+
+/// Has the tracer of a guest park the threads. `None`: the process is no guest, and `unblock` has not run.
+fn borrow(pid: i32, threads: Threads, limit: Duration, unblock: impl FnOnce()) -> Result<Option<Loan>, VisitError> {
+    let Some((connection, tid)) = first_alive(pid).ok().and_then(Connection::to_tracer_of) else { return Ok(None) };
+    let scope = if threads == Threads::One { Scope::Thread(tid) } else { Scope::Process(tid) };
+    let parked = Loan::begin(connection, scope).and_then(|loan| {
+        unblock();
+        loan.wait(limit).map(|()| Some(loan))
+    });
+    parked.map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => VisitError::Timeout { pid, doing: "stopping its threads" },
+        _ => os(pid, "borrowing it from its tracer")(error),
+    })
+}
+
+/// Stops one thread, and gives its registers to `work`.
+pub(crate) fn with_stopped(
+    tid: i32,
+    limit: Duration,
+    work: impl FnOnce(libc::user_regs_struct) -> io::Result<()> + Send,
+) -> Result<(), VisitError> {
+    let deadline = Instant::now() + limit;
+    as_tracer(tid, || {
+        sys::seize(tid, 0).map_err(os(tid, "PTRACE_SEIZE"))?;
+        sys::interrupt(tid).or_else(ignore_gone).map_err(os(tid, "PTRACE_INTERRUPT"))?;
+        let signal = match tracee::wait_stop(tid, deadline, &mut Vec::new(), "stopping it").map_err(|failure| failed(tid, failure))? {
+            Stop::Ended(end) => return Err(VisitError::Died { pid: tid, end }),
+            // The kernel queues it again if it is blocked by then.
+            Stop::Signal(signal) => signal,
+            _ => 0,
+        };
+        let done = sys::registers(tid).and_then(work).map_err(os(tid, "changing its system call"));
+        sys::detach(tid, signal).or_else(ignore_gone).map_err(os(tid, "PTRACE_DETACH")).and(done)
     })
 }
 
@@ -326,13 +362,18 @@ pub(crate) fn seize(tid: i32, options: i32) -> io::Result<()> {
     }
 }
 
-/// Seizes the leader, or if that has exited any other thread.
-fn seize_first(pid: i32, seccomp: bool) -> Result<i32, VisitError> {
-    let options = libc::PTRACE_O_TRACESYSGOOD | if seccomp { sys::SUSPEND_SECCOMP } else { 0 };
-    let mut all = procfs::threads(pid).map_err(os(pid, "reading /proc/PID/task"))?;
-    all.sort_by_key(|tid| *tid != pid);
+/// The thread `pid`, or if that has exited any other of its process.
+fn first_alive(pid: i32) -> Result<i32, VisitError> {
     let alive = |tid: &i32| procfs::status(*tid).is_ok_and(|status| !matches!(status.state, 'Z' | 'X'));
-    let tid = all.into_iter().find(alive).ok_or(VisitError::Unsuitable { pid, why: "has ended" })?;
+    if alive(&pid) {
+        return Ok(pid);
+    }
+    let all = procfs::threads(pid).map_err(os(pid, "reading /proc/PID/task"))?;
+    all.into_iter().find(alive).ok_or(VisitError::Unsuitable { pid, why: "has ended" })
+}
+
+fn seize_first(pid: i32, seccomp: bool) -> Result<i32, VisitError> {
+    let (tid, options) = (first_alive(pid)?, libc::PTRACE_O_TRACESYSGOOD | if seccomp { sys::SUSPEND_SECCOMP } else { 0 });
     seize(tid, options).map_err(os(pid, "PTRACE_SEIZE"))?;
     sys::interrupt(tid).or_else(ignore_gone).map_err(os(pid, "PTRACE_INTERRUPT"))?;
     Ok(tid)
@@ -371,6 +412,7 @@ pub(crate) fn interrupted_sequence(tid: i32) -> Option<(u64, u64)> {
 
 /// Keeps all threads of `pid` stopped while `meanwhile` runs. If this process is killed in that time, the other one continues unharmed.
 pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) -> Result<(), VisitError> {
+    let _loan = borrow(pid, Threads::All, limit, || ())?;
     as_tracer(pid, || leave_after(arrive(pid, Threads::All, limit, || ())?, meanwhile))
 }
 

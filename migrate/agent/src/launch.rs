@@ -27,7 +27,7 @@ pub(crate) fn start(control: UnixStream, home: Home, setup: Setup, trees: Trees,
     sys::forget_keys();
     clocks::set(setup.clocks).context("cannot set the guest's clocks")?;
     let network = File::open("/proc/self/ns/net").context("this node's network namespace")?;
-    let surroundings = recall::Surroundings { site, network, patcher: Default::default() };
+    let surroundings = recall::Surroundings { site, network };
     let container = container::Parts::of(&setup, surroundings.is_home())?;
     network::enter_namespace(&setup)?;
     match sys::clone_into_namespaces(surroundings.is_home()).context("cannot create the guest's namespaces")? {

@@ -7,7 +7,7 @@
 //! mosix-agent            in the node's PID namespace; waits                launch
 //!  `- init               PID 1 of the guest's namespaces; event loop       init
 //!      |- server         only if files or directories stay at home         files::served
-//!      |- supervisor     answers the calls that the seccomp filter holds   recall, home_memory
+//!      |- supervisor     traces the guest, and answers its held calls      recall, home_memory
 //!      `- leader         only if another process leads the session         processes::ancestors
 //!          `- parent     has the PID of the guest's parent; runs CRIU      processes::parent
 //!              `- guest  the restored process and its descendants          processes

@@ -278,16 +278,13 @@ impl Group {
         self.store_unpatched(&state, processes, dir)
     }
 
-    /// The same for a process that is executed again at its destination, and gets its patches there. Returns false if it has an attribute
+    /// The same for a process that is executed again at its destination. Returns false if it has an attribute
     /// that only it can set, which its program would lack at first.
     ///
     /// # Errors
     /// A file cannot be written.
     pub fn store_unstarted(&self, process: i32, dir: &Path) -> io::Result<bool> {
         let state = self.lock();
-        if self.carries_cpu_clocks {
-            crate::file_identity::started::allow(dir)?;
-        }
         self.store_unpatched(&state, &[process], dir)?;
         Ok(self.not_carried(&state, process)?.iter().all(|(_, attribute)| !attribute.is_own()))
     }
@@ -547,7 +544,7 @@ mod tests {
         group.examine(&[pid]);
         input.write_all(b"\n\n").and_then(|()| output.read_exact(&mut [0])).unwrap();
         group.store(&[pid], dir.path()).unwrap();
-        assert_eq!(crate::file_identity::restore(&[pid], dir.path()), Vec::<String>::new());
+        assert_eq!(crate::cpu_time::restore(&[pid], dir.path()), Vec::<String>::new());
         drop(input);
         assert!(child.wait().unwrap().success());
     }

@@ -1,7 +1,6 @@
 //! Keeps the CPU clocks of a process running across moves: `clock()`, `clock_gettime()` with a CPU clock, `getrusage()` and `times()`.
 //!
-//! A restored process is a new task, whose counters start at zero, and the kernel cannot set them. Results cannot be corrected from outside either: a
-//! call that waits for a seccomp notifier is ten times slower and can fail with EINTR, and lockdown forbids BPF programs to write to user memory.
+//! A restored process is a new task, whose counters start at zero, and the kernel cannot set them. At home nothing watches the process.
 //! So the process adds what it has used elsewhere (its *credit*) itself:
 //!
 //! 1. While it still runs, the source finds the three functions in its C library, and room for some code ([`patch`](crate::patch)).

@@ -11,8 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::thread::Builder;
 
 use libc::c_long;
-use mosix_sys::park::own_filters;
 use mosix_sys::procfs::{self, innermost_pid, text};
+use mosix_sys::seccomp::own_filters;
 use mosix_sys::sys::read_memory;
 use mosix_sys::{Stopped, Threads, VisitError, visit};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};

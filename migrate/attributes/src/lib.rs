@@ -9,12 +9,8 @@
 //! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
 //! | peak memory, and the usage of children | [`resource_usage`] | no | added by the process itself |
-//! | device and inode numbers of files | [`file_identity`] | no | corrected by the process itself |
-//! | type, ID and flags of file systems | `file_system_status` | no | corrected by the process itself |
-//! | calls that never fail with EINTR | `signal_return` | no | restarted by the process itself |
-//! | home's `/proc` and `/sys` | [`kernel_paths`] | no | the process asks for a recall |
 //!
-//! The last six are [patches](patch) of the C library, which the module `owners` lists.
+//! The last two are [patches](patch) of the C library, which the module `owners` lists.
 //!
 //! [`inside`] and [`amx`] find what cannot be set again: Landlock, keys and the like.
 //!
@@ -28,10 +24,7 @@ pub mod command_line;
 pub mod cpu;
 pub mod cpu_time;
 pub mod credits;
-pub mod file_identity;
-mod file_system_status;
 pub mod inside;
-pub mod kernel_paths;
 mod mirror;
 pub mod name_cache;
 pub mod oom;
@@ -40,7 +33,7 @@ mod owners;
 pub mod patch;
 pub mod resource_usage;
 mod side_file;
-mod signal_return;
+pub mod started;
 pub mod stat_times;
 mod sys;
 pub mod terms;

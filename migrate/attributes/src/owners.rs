@@ -7,24 +7,11 @@ use std::sync::Arc;
 
 use crate::cpu::StateSizes;
 use crate::cpu_time::{CpuClocks, is_filtered};
-use crate::file_identity::StatCalls;
-use crate::file_system_status::StatfsCalls;
-use crate::kernel_paths::PathChecks;
 use crate::name_cache::NameCaches;
-use crate::patch::{Libraries, Plan};
+use crate::patch::{Libraries, Plan, retired};
 use crate::resource_usage::Ledgers;
-use crate::signal_return::SignalReturns;
 
-const ALL: [Steps; 8] = [
-    steps::<CpuClocks>(),
-    steps::<StatCalls>(),
-    steps::<SignalReturns>(),
-    steps::<PathChecks>(),
-    steps::<StatfsCalls>(),
-    steps::<Ledgers>(),
-    steps::<NameCaches>(),
-    steps::<StateSizes>(),
-];
+const ALL: [Steps; 4] = [steps::<CpuClocks>(), steps::<Ledgers>(), steps::<NameCaches>(), steps::<StateSizes>()];
 
 /// One kind of state of a group.
 pub(crate) trait Owner: Debug + Send + Sync {
@@ -61,8 +48,6 @@ pub(crate) struct Survey {
     pub(crate) processes: Vec<Surveyed>,
     /// The sizes of the XSAVE area here and at the destination.
     pub(crate) state_bytes: [u16; 2],
-    /// The configuration allows patches.
-    pub(crate) may_patch: bool,
 }
 
 pub(crate) struct Surveyed {
@@ -77,7 +62,7 @@ impl Survey {
     pub(crate) fn of(processes: &[i32], may_patch: bool) -> Self {
         let mut libraries = Libraries::default();
         let survey = |&pid: &i32| Surveyed { pid, plan: libraries.plan(pid), may_patch: may_patch && !is_filtered(pid) };
-        Self { processes: processes.iter().map(survey).collect(), state_bytes: [0; 2], may_patch }
+        Self { processes: processes.iter().map(survey).collect(), state_bytes: [0; 2] }
     }
 
     pub(crate) fn patchable(&self) -> impl Iterator<Item = (i32, Option<&Plan>)> {
@@ -95,5 +80,5 @@ pub(crate) fn examine(survey: &Survey) -> Vec<Arc<dyn Owner>> {
 }
 
 pub(crate) fn apply(processes: &[i32], dir: &Path) -> Vec<String> {
-    ALL.iter().flat_map(|steps| (steps.apply)(processes, dir)).collect()
+    retired::remove(processes, dir).into_iter().chain(ALL.iter().flat_map(|steps| (steps.apply)(processes, dir))).collect()
 }

@@ -6,6 +6,7 @@
 //! | decode them, and choose an instruction of each | `decode`, `cancellable` |
 //! | give each patch an address | `plan`, `mapping` |
 //! | compare the process's memory with the file, and write | `memory` |
+//! | take back the patches of older releases | `retired` |
 //!
 //! A jump replaces a single instruction, so no stopped thread or signal frame can point into the middle of it. The first instruction of a function is
 //! avoided: uprobes are set there, and removing one writes the file's byte back.
@@ -17,12 +18,13 @@ mod library;
 pub(crate) mod mapping;
 mod memory;
 mod plan;
+pub(crate) mod retired;
 
 use mosix_sys::procfs;
 
 pub(crate) use decode::Site;
 pub(crate) use library::{LIBC, LOADER};
-pub(crate) use memory::{Memory, call, jump, jump_if_zero, unexpected};
+pub(crate) use memory::{Memory, jump, unexpected};
 pub(crate) use plan::{Libraries, Plan};
 
 /// Why one of these processes would notice a move, for lack of a patch.

@@ -1,6 +1,5 @@
 //! System calls on other processes for which there is no safe wrapper. All `unsafe` code of this crate.
 
-use std::ffi::CStr;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,22 +19,6 @@ pub(crate) const KEYCTL_READ: c_long = 11;
 
 fn check(result: c_long) -> io::Result<c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
-}
-
-/// The bytes of the `struct stat` of a file.
-pub(crate) fn stat(path: &CStr) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0_u8; size_of::<libc::stat>()];
-    // SAFETY: the kernel reads `path`, and writes one structure to `bytes`, which has its size.
-    check(unsafe { libc::syscall(libc::SYS_stat, path.as_ptr(), bytes.as_mut_ptr()) })?;
-    Ok(bytes)
-}
-
-/// The same of its `struct statx`.
-pub(crate) fn statx(path: &CStr, flags: i32, mask: u32) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0_u8; size_of::<libc::statx>()];
-    // SAFETY: the kernel reads `path`, and writes one structure to `bytes`, which has its size.
-    check(unsafe { libc::syscall(libc::SYS_statx, libc::AT_FDCWD, path.as_ptr(), flags, mask, bytes.as_mut_ptr()) })?;
-    Ok(bytes)
 }
 
 /// I/O priority of a thread, as for ioprio_set(2).

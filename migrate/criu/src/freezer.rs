@@ -256,10 +256,6 @@ pub fn dump_and_hold(
     deadline: Duration,
     beside: &mut dyn FnMut(Moment) -> Result<(), String>,
 ) -> Result<Held, CriuError> {
-    // CRIU knows no others that are stopped. What cannot be helped it will refuse.
-    for pid in freezer.members().into_iter().filter(|pid| is_stopped(*pid)) {
-        let _ = mosix_sys::forget_terminal_stop(pid, deadline);
-    }
     let (mut since, mut is_held) = (Instant::now(), false);
     let (mut partial, mut restarts) = (PartialCalls::default(), crate::images::restarts::Restarts::among(&freezer.members()));
     let result = criu.dump(request, options, deadline, &mut |stage| {
@@ -267,7 +263,13 @@ pub fn dump_and_hold(
             Stage::PreDump => beside(Moment::Before).map(|()| {
                 let members = freezer.members();
                 restarts.extend(&members);
-                members.into_iter().for_each(|pid| drop(mosix_sys::visit::lasting_tracer(pid)));
+                for pid in members {
+                    let _ = mosix_sys::visit::lasting_tracer(pid);
+                    // CRIU knows no other stops than those by SIGSTOP and SIGTSTP. What cannot be helped it will refuse.
+                    if is_stopped(pid) {
+                        let _ = mosix_sys::forget_terminal_stop(pid, deadline);
+                    }
+                }
             }),
             Stage::QueryExtFiles => {
                 since = Instant::now();

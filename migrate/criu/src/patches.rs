@@ -14,7 +14,7 @@ use crate::Criu;
 use crate::swrk::CriuError;
 
 /// The names of the patches, in their order.
-const NAMES: [&str; 47] = [
+const NAMES: [&str; 46] = [
     "mosix-kerndat",
     "mosix-no-breakpoints",
     "mosix-rlimits",
@@ -37,7 +37,6 @@ const NAMES: [&str; 47] = [
     "mosix-guards",
     "mosix-elapsed",
     "mosix-folders",
-    "mosix-filter",
     "mosix-failed",
     "mosix-sparse",
     "mosix-orphans",

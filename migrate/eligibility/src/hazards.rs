@@ -1,7 +1,7 @@
 //! Groups that can move, but might notice it later. Balancing and draining leave them at home; a user may still move them.
 
 use mosix_api::stored::layout::Descriptor;
-use mosix_sys::{park, procfs};
+use mosix_sys::{procfs, seccomp};
 
 use crate::eligible::{Channel, ChannelKind, Plan};
 use crate::facts::Facts;
@@ -10,7 +10,7 @@ use crate::{batch, inexact, measured};
 /// The reasons against an automatic move of a whole group. [`crate::eligible::automatic`] has those of its first process.
 #[must_use]
 pub fn hazards(plan: &Plan) -> Vec<String> {
-    let filtered = plan.others.iter().find(|member| park::own_filters(member.pid) > 0);
+    let filtered = plan.others.iter().find(|member| seccomp::own_filters(member.pid) > 0);
     let filtered =
         filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks and device numbers would change", member.pid));
     let has_posix_lock = |end: &Descriptor| procfs::fdinfo(end.pid, end.fd).is_ok_and(|info| info.contains(" POSIX "));

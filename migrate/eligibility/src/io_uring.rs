@@ -85,7 +85,7 @@ fn obstacles(pid: i32) -> BTreeMap<i32, &'static str> {
     let is_used = rings.iter().any(|(_, info)| number::<u32>(info, "SqHead").is_some_and(|head| head > 0));
     let has_thread = |info: &str| field(info, "SqThread") != Some("-1");
     // A guest's ring has lost its thread.
-    let is_polled = |info: &str| has_polled_size(info) && (has_thread(info) || is_guest(pid));
+    let is_polled = |info: &str| has_polled_size(info) && (has_thread(info) || mosix_sys::guest_tracer::is_beside(pid));
     let polled = rings.iter().filter(|(_, info)| is_polled(info)).count();
     let is_libuv =
         (is_used || polled > 0) && 2 * polled <= rings.len() && rings.len() - polled <= fds_of(pid, "anon_inode:[eventpoll]").count();
@@ -104,10 +104,6 @@ fn obstacles(pid: i32) -> BTreeMap<i32, &'static str> {
         Some((fd, obstacle(&info, is_known)?))
     };
     rings.into_iter().filter_map(examine).collect()
-}
-
-fn is_guest(pid: i32) -> bool {
-    std::path::Path::new(&format!("/proc/{pid}/root{}", mosix_sys::park::REGISTER)).exists()
 }
 
 fn fds_of(pid: i32, kind: &str) -> impl Iterator<Item = i32> {

@@ -4,9 +4,11 @@
 //! tracer, so CRIU gets it in three steps:
 //!
 //! 1. [`Tracer::hold`] stops it between two instructions, when all its events have been answered.
-//! 2. [`Tracer::park`] sends it into pause(2) with all signals blocked, and detaches. It then does nothing, whoever dumps, restores or kills
+//! 2. [`Tracer::park`] sends it into pause(2) with all signals blocked, and detaches. It then does nothing, whoever dumps, visits or kills
 //!    its next tracer. What it was doing is in a [`Parked`].
-//! 3. [`Tracer::seize`] attaches again, on any node, and puts that back.
+//! 3. [`Tracer::release`] attaches again and puts that back. On another node, [`Tracer::seize`] does.
+//!
+//! Other processes ask for these steps by the [`Requests`] of [`mosix_sys::guest_tracer`].
 //!
 //! A call that one of these stops has ended is made again, with the rest of its timeout and with its own signal mask. So is one that an
 //! ignored signal has ended, which happens only under a tracer.
@@ -14,28 +16,29 @@
 //! | module | subject |
 //! |---|---|
 //! | `tracer` | all threads: births, exits, and holding them |
-//! | `thread` | one thread, and how it repeats a call |
+//! | `thread` | the stops of one thread |
+//! | `calls` | how a thread repeats a call |
 //! | `waits` | the timeouts and signal masks among the arguments of calls |
 //! | `park` | the state that travels beside the images |
+//! | `requests` | the socket for other processes |
 
+mod calls;
 mod park;
+mod requests;
 mod thread;
 mod tracer;
 mod waits;
 
 use mosix_sys::sys::{End, SigInfo};
-pub use park::Parked;
-pub use tracer::Tracer;
+pub use park::{Parked, Resumption};
+pub use requests::Requests;
+pub use tracer::{HoldId, Tracer};
 pub use waits::TIMED_CALLS;
-
-/// The `SECCOMP_RET_DATA` with which a filter must stop each of the [`TIMED_CALLS`] that has a relative timeout, unless it stops it anyway.
-/// The tracer notes the deadline, and reports no event. A wait whose beginning it has not seen gets its whole timeout once more.
-pub const NOTE_DEADLINE: u16 = 0x4d57;
 
 /// A system call, as its thread has made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Call {
-    /// Its number on x86-64.
+    /// Its number.
     pub number: i64,
     /// All six registers.
     pub arguments: [u64; 6],
@@ -46,7 +49,9 @@ pub struct Call {
 /// What a thread has done. It waits for an [`Answer`], unless it has ended.
 #[derive(Debug, Clone, Copy)]
 pub enum Event {
-    /// A filter has stopped a call before it runs, with this `SECCOMP_RET_DATA`.
+    /// A filter has stopped a call before it runs, with this `SECCOMP_RET_DATA`. Of a call that it stops with
+    /// [`NOTE_DEADLINE`](mosix_sys::guest_tracer::NOTE_DEADLINE), only the deadline is noted; a wait whose beginning the tracer has not seen gets its
+    /// whole timeout once more.
     Call(Call, u16),
     /// A call has this result, which [`Answer::Watch`] has asked for.
     Returned(i64),
@@ -71,8 +76,23 @@ pub enum Answer {
     Watch,
     /// The call returns this value. If it has not run, it does not.
     Return(i64),
-    /// The call does not run, and the thread makes it again. Use this for a thread that is being held.
-    Repeat,
+    /// The call does not run, and ends as if a signal had interrupted it.
+    Interrupt(Restart),
+    /// The call does not run. The thread stands still until [`Tracer::fail`], and makes the call again on another node.
+    Suspend,
+    /// Another answer may follow. If a hold needs the thread before that, the call is interrupted.
+    Later(Restart),
     /// The signal is delivered with this information.
     Deliver(SigInfo),
+}
+
+/// When the kernel makes an interrupted call again, instead of letting it fail with `EINTR`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restart {
+    /// `ERESTARTSYS`: unless a handler without `SA_RESTART` runs first.
+    IfWanted = -512,
+    /// `ERESTARTNOINTR`.
+    Always = -513,
+    /// `ERESTARTNOHAND`: unless any handler runs first.
+    IfUnhandled = -514,
 }

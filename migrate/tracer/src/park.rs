@@ -2,27 +2,73 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
+use std::time::Duration;
 
 use libc::user_regs_struct;
-use mosix_sys::park::ALL_BLOCKED;
-use mosix_sys::sys;
-use mosix_sys::tracee::{SYSCALL, find_syscall};
+use mosix_sys::tracee::{ALL_BLOCKED, SYSCALL, find_syscall};
 use mosix_sys::visit::CS_64;
+use mosix_sys::{seccomp, sys};
 use serde::{Deserialize, Serialize};
 
-use crate::thread::{Calls, Position, follows_syscall, is_restart, read_words};
+use crate::calls::{Calls, Position, follows_syscall, is_restart, read_words};
 
 /// Offset of `rseq_cs` in `struct rseq`.
 const RSEQ_CS: u64 = 8;
 
-/// What parked threads were doing, by their IDs. It must travel with their images, which show only pause(2).
+/// What parked threads were doing, by their IDs. It must travel with their images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Parked(pub(crate) BTreeMap<i32, Saved>);
 
+/// The state of a parked thread, for its images.
+#[derive(Debug, Clone, Copy)]
+pub struct Resumption {
+    /// The instruction pointer.
+    pub rip: u64,
+    /// `rax`, `orig_rax`, `rcx` and `r11`. Parking changes no other register.
+    pub registers: [u64; 4],
+    /// Its own signal mask.
+    pub blocked: u64,
+    /// The call before `rip` is to be made again.
+    pub repeats: bool,
+    /// The rest of that call's timeout.
+    pub left: Option<Duration>,
+}
+
 impl Parked {
-    /// The number of the call in which a thread was waiting.
-    pub fn waiting_in(&self, tid: i32) -> Option<i64> {
-        self.0.get(&tid)?.calls.interrupted()
+    /// Reads the result of [`Self::store`]. Without a file no thread is parked.
+    pub fn load(path: &Path) -> io::Result<Self> {
+        match std::fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            bytes => postcard::from_bytes(&bytes?).map_err(io::Error::other),
+        }
+    }
+
+    /// Writes it to a file, which only the same release can read.
+    pub fn store(&self, path: &Path) -> io::Result<()> {
+        std::fs::write(path, postcard::to_stdvec(self).map_err(io::Error::other)?)
+    }
+
+    /// Each thread with its state.
+    pub fn threads(&self) -> impl Iterator<Item = (i32, Resumption)> {
+        self.0.iter().map(|(tid, Saved { position, mask, calls, .. })| {
+            let Position { rip, rax, orig_rax, rcx, r11, .. } = *position;
+            let (blocked, repeats) = (calls.own_mask().unwrap_or(*mask), orig_rax.cast_signed() >= 0 && is_restart(rax.cast_signed()));
+            (*tid, Resumption { rip, registers: [rax, orig_rax, rcx, r11], blocked, repeats, left: calls.time_left() })
+        })
+    }
+}
+
+/// Finds `syscall` instructions. The threads of a process come in a row, and need only one search.
+#[derive(Default)]
+pub(crate) struct Places(Option<(i32, u64)>);
+
+impl Places {
+    fn find(&mut self, tid: i32) -> io::Result<Option<u64>> {
+        if !self.0.is_some_and(|(other, _)| sys::is_same_memory(tid, other)) {
+            self.0 = find_syscall(tid)?.map(|place| (tid, place));
+        }
+        Ok(self.0.map(|(_, place)| place))
     }
 }
 
@@ -37,7 +83,7 @@ pub(crate) struct Saved {
 
 impl Saved {
     /// Changes nothing.
-    pub(crate) fn of(tid: i32, calls: Calls) -> io::Result<Self> {
+    pub(crate) fn of(tid: i32, calls: Calls, places: &mut Places) -> io::Result<Self> {
         let registers = sys::registers(tid)?;
         let refuse = |why: &str| Err(io::Error::other(format!("cannot park thread {tid}: {why}")));
         if registers.cs != CS_64 {
@@ -46,8 +92,12 @@ impl Saved {
         if registers.orig_rax == libc::SYS_restart_syscall as u64 && is_restart(registers.rax.cast_signed()) {
             return refuse("it continues a wait that an earlier stop has interrupted");
         }
+        // The oldest filter is the guest's supervisor's.
+        if !(1..).map_while(|index| sys::seccomp_filter(tid, index).ok()?).all(|filter| seccomp::allows_pause(&filter)) {
+            return refuse("its seccomp filter forbids pause(2)");
+        }
         let own = follows_syscall(tid, &registers).then(|| registers.rip - SYSCALL.len() as u64);
-        let Some(place) = own.map_or_else(|| find_syscall(tid), |own| Ok(Some(own)))? else {
+        let Some(place) = own.map_or_else(|| places.find(tid), |own| Ok(Some(own)))? else {
             return refuse("its code has no `syscall` instruction");
         };
         let position = Position::of(&user_regs_struct { rip: after_preemption(tid, registers.rip)?, ..registers });

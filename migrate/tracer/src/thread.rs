@@ -1,212 +1,234 @@
-//! One traced thread. If a stop has ended its call, the kernel is told to make that again, and the tracer sees to its timeout and mask.
+//! The stops of one traced thread.
 
 use std::io;
-use std::time::Duration;
 
 use libc::user_regs_struct;
-use mosix_sys::tracee::SYSCALL;
-use mosix_sys::{sys, waits as kernel_waits};
-use nix::time::ClockId;
-use serde::{Deserialize, Serialize};
+use mosix_sys::guest_tracer::{Catch, NOTE_DEADLINE};
+use mosix_sys::procfs;
+use mosix_sys::sys::{self, Stop};
 
-use crate::Call;
-use crate::waits::{Mask, Timeout, milliseconds};
+use crate::calls::{Calls, EINTR, call_in, is_restart};
+use crate::park::Saved;
+use crate::{Answer, Event, Restart};
 
-const EINTR: i64 = -(libc::EINTR as i64);
-const ERESTARTSYS: i64 = -512;
-/// The kernel makes the call again, unless a handler runs first. Then the call fails with `EINTR`.
-const ERESTARTNOHAND: i64 = -514;
-/// The same by restart_syscall(2), with state that no dump can read.
-const ERESTART_RESTARTBLOCK: i64 = -516;
-/// Distance below the stack pointer of a new timeout: the red zone, and a `timespec`.
-const SCRATCH_BYTES: u64 = 128 + 16;
+const OPENING_CALLS: [i64; 4] = [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat];
 
-/// Whether the kernel replaces this result before the program sees it.
-pub(crate) fn is_restart(result: i64) -> bool {
-    (ERESTART_RESTARTBLOCK..=ERESTARTSYS).contains(&result)
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum State {
+    /// Its first stop is still to come.
+    #[default]
+    Unborn,
+    /// It is in no stop of the tracer, or only in that of job control.
+    Running,
+    /// It waits for the answer to an event.
+    Asks(Question),
+    /// It stays between two instructions.
+    Held,
+    /// It is parked, and has another tracer or none.
+    Lent,
+    /// It is past its last stop.
+    Exiting,
 }
 
-/// The registers that a call changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
-    pub(crate) rip: u64,
-    pub(crate) rax: u64,
-    pub(crate) orig_rax: u64,
-    rcx: u64,
-    r11: u64,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Question {
+    /// With the way in which a hold may interrupt it.
+    Call(Option<Restart>),
+    Result,
+    Signal(i32),
+    Birth,
+    Other,
 }
 
-impl Position {
-    pub(crate) fn of(&user_regs_struct { rip, rax, orig_rax, rcx, r11, .. }: &user_regs_struct) -> Self {
-        Self { rip, rax, orig_rax, rcx, r11 }
-    }
-
-    pub(crate) fn apply(self, tid: i32) -> io::Result<()> {
-        let Self { rip, rax, orig_rax, rcx, r11 } = self;
-        sys::set_registers(tid, user_regs_struct { rip, rax, orig_rax, rcx, r11, ..sys::registers(tid)? })
-    }
+/// A change of its call that needs `PTRACE_EVENT_STOP`: only after that stop does the kernel choose between a restart and `EINTR`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// The call with this number was skipped.
+    Interrupted(u64, Restart),
+    Caught(Catch),
+    Result(i64),
 }
 
-/// A call with a relative timeout.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Wait {
-    call: Call,
-    /// By `CLOCK_MONOTONIC`.
-    deadline: Duration,
+#[derive(Debug, Default)]
+pub(crate) struct Thread {
+    pub(crate) state: State,
+    pub(crate) calls: Calls,
+    pub(crate) ending: Option<Ending>,
+    /// A hold needs it.
+    pub(crate) is_wanted: bool,
+    /// See [`Answer::Suspend`].
+    pub(crate) is_suspended: bool,
+    /// Its process has a pending `SIGSTOP`, which the main thread is to take before this one runs.
+    pub(crate) awaits_leader: bool,
+    /// By job control, at its last `PTRACE_EVENT_STOP`.
+    pub(crate) is_group_stopped: bool,
+    /// It must pass `PTRACE_EVENT_STOP` once, because an ignored signal may have ended its call.
+    pub(crate) owes_stop: bool,
+    /// The result of its current call is to be reported.
+    pub(crate) is_watched: bool,
+    /// The state that it lacks.
+    pub(crate) parked: Option<Saved>,
+    /// The caller of vfork(2) that cannot stop until this child has executed a program or exited.
+    pub(crate) blocks: Option<i32>,
 }
 
-/// A call that the kernel is about to make again. The thread has run no instruction since it was interrupted.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Interrupted {
-    position: Position,
-    /// The thread's own mask, while it also blocks what the call blocks.
-    own_mask: Option<u64>,
-}
-
-/// What the tracer knows of a thread's current call.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Calls {
-    /// The last timed wait that it has begun.
-    wait: Option<Wait>,
-    interrupted: Option<Interrupted>,
-    /// The index and the value of an argument that is replaced until the call returns.
-    #[serde(skip)]
-    replaced: Option<(usize, u64)>,
-}
-
-impl Calls {
-    /// Whether the thread must stop at its next entry to or exit from a call.
-    pub(crate) fn needs_stop(&self) -> bool {
-        self.interrupted.is_some() || self.replaced.is_some()
+impl Thread {
+    fn is_to_stop(&self) -> bool {
+        self.is_wanted || self.is_suspended || self.awaits_leader
     }
 
-    /// The number of the call that the thread is about to make again.
-    pub(crate) fn interrupted(&self) -> Option<i64> {
-        self.interrupted.map(|it| it.position.orig_rax.cast_signed())
+    fn needs_interrupt(&self) -> bool {
+        self.is_to_stop() || self.owes_stop || self.ending.is_some() || self.parked.is_some()
     }
 
-    /// At the filter's stop.
-    pub(crate) fn note(&mut self, tid: i32, call: Call) -> io::Result<()> {
-        if self.replaced.is_none() {
-            self.wait = begin(tid, call, None)?;
+    /// Every stop uses up a `PTRACE_INTERRUPT`, so that is renewed. The thread then stops again before its next instruction.
+    pub(crate) fn resume(&mut self, tid: i32, signal: i32) -> io::Result<()> {
+        self.state = State::Running;
+        if self.needs_interrupt() {
+            sys::interrupt(tid)?;
         }
-        Ok(())
+        let needs_stop = self.parked.is_none() && (self.is_watched || self.calls.needs_stop());
+        if needs_stop { sys::deliver_and_resume_to_syscall(tid, signal) } else { sys::resume(tid, signal) }
     }
 
-    /// At a stop that the program must not notice: the tracer's own, that of job control, or that for an ignored signal.
-    pub(crate) fn hide_stop(&mut self, tid: i32) -> io::Result<()> {
-        if let Some(interrupted) = self.interrupted {
-            // The kernel may have stepped back to the instruction. A handler must still end the call.
-            return interrupted.position.apply(tid);
-        }
-        let mut registers = sys::registers(tid)?;
-        let (mut call, result) = (call_in(&registers), registers.rax.cast_signed());
-        if call.number < 0 || !(result == EINTR || is_restart(result)) || !follows_syscall(tid, &registers) {
-            return kernel_waits::repeat(tid);
-        }
-        if call.number == libc::SYS_restart_syscall {
-            let noted = self.wait.map(|wait| wait.call).filter(|noted| Call { number: noted.number, ..call } == *noted);
-            // Without the number, the kernel still continues the call as long as nobody dumps the thread.
-            let Some(number) = noted.map(|noted| noted.number).or(call.unnoted_original()) else { return Ok(()) };
-            call.number = number;
-        }
-        if result == EINTR && !kernel_waits::can_be_repeated(call.number, [registers.rdi, registers.rsi, registers.rdx, registers.r10]) {
-            return Ok(());
-        }
-        if self.wait.is_none_or(|wait| wait.call != call) {
-            self.wait = begin(tid, call, call.remainder())?;
-        }
-        if [EINTR, ERESTART_RESTARTBLOCK].contains(&result) {
-            (registers.orig_rax, registers.rax) = (call.number.cast_unsigned(), ERESTARTNOHAND.cast_unsigned());
-            sys::set_registers(tid, registers)?;
-        }
-        let mut own_mask = None;
-        if let Some(mask) = mask_of(tid, &call) {
-            let own = *own_mask.insert(sys::blocked(tid)?);
-            sys::set_blocked(tid, own | mask)?;
-        }
-        self.interrupted = Some(Interrupted { position: Position::of(&registers), own_mask });
-        Ok(())
-    }
-
-    /// Before a signal handler runs, which ends or restarts the call as the kernel sees fit.
-    pub(crate) fn before_handler(&mut self, tid: i32) -> io::Result<()> {
-        let Some(interrupted) = self.interrupted.take() else { return Ok(()) };
-        interrupted.position.apply(tid)?;
-        interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))
-    }
-
-    /// At the entry to or the exit from a call. Returns whether it is an exit.
-    pub(crate) fn at_call(&mut self, tid: i32) -> io::Result<bool> {
-        let Some(interrupted) = self.interrupted.take() else {
-            return self.replaced.take().map_or(Ok(()), |(index, value)| set_argument(tid, index, value)).map(|()| true);
-        };
-        interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))?;
-        let Some((wait, timeout)) = self.wait.and_then(|wait| Some((wait, wait.call.timeout()?))) else { return Ok(false) };
-        let left = wait.deadline.saturating_sub(now()?);
-        let (index, value) = match timeout {
-            Timeout::Milliseconds(index) => (index, milliseconds(left)),
-            // The program's own may be in use for other calls.
-            Timeout::Timespec(index) => {
-                let address = sys::registers(tid)?.rsp.wrapping_sub(SCRATCH_BYTES);
-                let timespec = [left.as_secs(), left.subsec_nanos().into()].map(u64::to_ne_bytes);
-                if sys::write_memory(tid, address, timespec.as_flattened()).is_err() {
-                    // Its stack is full, so it waits longer.
-                    return Ok(false);
-                }
-                (index, address)
+    /// Stops or resumes it after a change of its fields.
+    pub(crate) fn update(&mut self, tid: i32) -> io::Result<()> {
+        match self.state {
+            State::Running if self.needs_interrupt() => sys::interrupt(tid),
+            State::Asks(question @ Question::Call(Some(restart))) if self.is_wanted => {
+                self.answer(tid, question, Answer::Interrupt(restart))
             }
+            State::Held => self.end_call(tid).and_then(|()| self.hold_or_resume(tid)),
+            _ => Ok(()),
+        }
+    }
+
+    /// In `PTRACE_EVENT_STOP`.
+    fn hold_or_resume(&mut self, tid: i32) -> io::Result<()> {
+        self.owes_stop = false;
+        if self.is_to_stop() {
+            self.state = State::Held;
+            Ok(())
+        } else if self.is_group_stopped {
+            self.state = State::Running;
+            sys::listen(tid)
+        } else {
+            self.resume(tid, 0)
+        }
+    }
+
+    /// In `PTRACE_EVENT_STOP`.
+    fn end_call(&mut self, tid: i32) -> io::Result<()> {
+        let Some(ending) = self.ending.take() else { return Ok(()) };
+        self.calls.before_handler(tid)?;
+        let now = sys::registers(tid)?;
+        let is_opening = now.rax.cast_signed() == Restart::IfWanted as i64 && OPENING_CALLS.contains(&now.orig_rax.cast_signed());
+        let has_failed = now.rax.cast_signed() == EINTR && now.orig_rax.cast_signed() >= 0;
+        let (orig_rax, result) = match ending {
+            Ending::Interrupted(number, restart) => (number, restart as i64),
+            Ending::Result(value) => (u64::MAX, value),
+            Ending::Caught(Catch::Restart) if has_failed => (now.orig_rax, Restart::IfWanted as i64),
+            Ending::Caught(Catch::Suspend) if has_failed || is_opening => {
+                self.is_suspended = true;
+                (now.orig_rax, Restart::Always as i64)
+            }
+            Ending::Caught(_) => return Ok(()),
         };
-        self.replaced = Some((index, wait.call.arguments[index]));
-        set_argument(tid, index, value).map(|()| false)
+        sys::set_registers(tid, user_regs_struct { orig_rax, rax: result.cast_unsigned(), ..now })
+    }
+
+    pub(crate) fn ask(&mut self, question: Question, event: Event) -> io::Result<Option<Event>> {
+        self.state = State::Asks(question);
+        Ok(Some(event))
+    }
+
+    pub(crate) fn answer(&mut self, tid: i32, question: Question, answer: Answer) -> io::Result<()> {
+        match (question, answer) {
+            (Question::Birth, Answer::Continue) => return self.hold_or_resume(tid),
+            (Question::Signal(signal), Answer::Continue) => return self.deliver(tid, signal),
+            (Question::Signal(_), Answer::Deliver(info)) => {
+                sys::set_signal_info(tid, info)?;
+                return self.deliver(tid, info.signo);
+            }
+            (_, Answer::Continue) => {}
+            (Question::Call(_), Answer::Watch) => self.is_watched = true,
+            (Question::Call(_) | Question::Result, Answer::Return(value)) => drop(self.skip(tid, value)?),
+            (Question::Call(_), Answer::Interrupt(restart)) => self.ending = Some(Ending::Interrupted(self.skip(tid, EINTR)?, restart)),
+            (Question::Call(_), Answer::Suspend) => {
+                self.is_suspended = true;
+                return self.answer(tid, question, Answer::Interrupt(Restart::Always));
+            }
+            (Question::Call(_), Answer::Later(restart)) => {
+                self.state = State::Asks(Question::Call(Some(restart)));
+                return self.update(tid);
+            }
+            _ => return Err(io::Error::other(format!("{answer:?} is no answer to the {question:?} of thread {tid}"))),
+        }
+        self.resume(tid, 0)
+    }
+
+    /// Returns the number of the call.
+    fn skip(&mut self, tid: i32, result: i64) -> io::Result<u64> {
+        self.calls.cancel(tid)?;
+        let now = sys::registers(tid)?;
+        sys::set_registers(tid, user_regs_struct { orig_rax: u64::MAX, rax: result.cast_unsigned(), ..now }).map(|()| now.orig_rax)
+    }
+
+    fn deliver(&mut self, tid: i32, signal: i32) -> io::Result<()> {
+        let may_be_in_call = self.calls.interrupted().is_some() || sys::registers(tid)?.orig_rax.cast_signed() >= 0;
+        if may_be_in_call && self.parked.is_none() {
+            if is_caught(&status(tid)?, signal) { self.calls.before_handler(tid) } else { self.calls.hide_stop(tid) }?;
+        }
+        self.resume(tid, signal)
+    }
+
+    /// Handles a stop that concerns no other thread.
+    pub(crate) fn on_stop(&mut self, tid: i32, stop: Stop) -> io::Result<Option<Event>> {
+        match stop {
+            Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } => {
+                self.is_group_stopped = signal != libc::SIGTRAP;
+                if self.state == State::Unborn {
+                    return self.ask(Question::Birth, Event::Born);
+                }
+                self.parked.take().map_or(Ok(()), |saved| saved.put_back(tid))?;
+                self.end_call(tid)?;
+                self.calls.hide_stop(tid)?;
+                self.hold_or_resume(tid)?;
+            }
+            Stop::Event { event: libc::PTRACE_EVENT_SECCOMP, .. } => {
+                let (call, data) = (call_in(&sys::registers(tid)?), sys::event_message(tid)? as u16);
+                self.calls.note(tid, call)?;
+                match data {
+                    NOTE_DEADLINE => self.resume(tid, 0)?,
+                    _ if self.is_wanted => self.answer(tid, Question::Call(None), Answer::Interrupt(Restart::Always))?,
+                    _ => return self.ask(Question::Call(None), Event::Call(call, data)),
+                }
+            }
+            Stop::Event { event: libc::PTRACE_EVENT_EXIT, .. } => {
+                self.state = State::Exiting;
+                sys::resume(tid, 0)?;
+            }
+            Stop::Syscall => {
+                if self.calls.at_call(tid)? && std::mem::take(&mut self.is_watched) {
+                    let result = sys::registers(tid)?.rax.cast_signed();
+                    // Otherwise the filter stops the call again.
+                    if !is_restart(result) {
+                        return self.ask(Question::Result, Event::Returned(result));
+                    }
+                }
+                self.resume(tid, 0)?;
+            }
+            Stop::Signal(signal) => return self.ask(Question::Signal(signal), Event::Signal(sys::signal_info(tid)?)),
+            Stop::Event { .. } | Stop::Ended(_) => self.resume(tid, 0)?,
+        }
+        Ok(None)
     }
 }
 
-/// The wait that a call begins now, for its timeout or else for the time at `remainder`. `None` if it has no valid timeout.
-fn begin(tid: i32, call: Call, remainder: Option<u64>) -> io::Result<Option<Wait>> {
-    let timespec = |address| {
-        let [seconds, nanoseconds] = read_words(tid, address)?;
-        Some(Duration::new(seconds, u32::try_from(nanoseconds).ok().filter(|part| *part < 1_000_000_000)?))
-    };
-    let length = call.timeout().and_then(|timeout| match timeout {
-        Timeout::Milliseconds(index) => Some(Duration::from_millis((call.arguments[index] as u32).into())),
-        Timeout::Timespec(index) => timespec(remainder.unwrap_or(call.arguments[index])),
-    });
-    let Some(length) = length else { return Ok(None) };
-    Ok(now()?.checked_add(length).map(|deadline| Wait { call, deadline }))
+pub(crate) fn status(tid: i32) -> io::Result<String> {
+    procfs::leader_text(tid, "status")
 }
 
-fn mask_of(tid: i32, call: &Call) -> Option<u64> {
-    let word = |address| read_words(tid, address).map(|[word]| word);
-    match call.mask()? {
-        Mask::At(address) => word(address),
-        Mask::Behind(address) => word(word(address)?),
-    }
-}
-
-fn now() -> io::Result<Duration> {
-    Ok(ClockId::CLOCK_MONOTONIC.now()?.into())
-}
-
-pub(crate) fn call_in(registers: &user_regs_struct) -> Call {
-    let user_regs_struct { orig_rax, rdi, rsi, rdx, r10, r8, r9, rip, .. } = *registers;
-    Call { number: orig_rax.cast_signed(), arguments: [rdi, rsi, rdx, r10, r8, r9], address: rip }
-}
-
-fn set_argument(tid: i32, index: usize, value: u64) -> io::Result<()> {
-    let mut all = sys::registers(tid)?;
-    *[&mut all.rdi, &mut all.rsi, &mut all.rdx, &mut all.r10, &mut all.r8, &mut all.r9][index] = value;
-    sys::set_registers(tid, all)
-}
-
-/// Whether the instruction before the next one is `syscall`. Calls by `int 0x80` have other numbers.
-pub(crate) fn follows_syscall(tid: i32, registers: &user_regs_struct) -> bool {
-    let mut bytes = [0; SYSCALL.len()];
-    sys::read_memory(tid, registers.rip.wrapping_sub(SYSCALL.len() as u64), &mut bytes).is_ok() && bytes == SYSCALL
-}
-
-pub(crate) fn read_words<const COUNT: usize>(tid: i32, address: u64) -> Option<[u64; COUNT]> {
-    let mut words = [[0; 8]; COUNT];
-    let length = sys::read_memory(tid, address, words.as_flattened_mut()).ok()?;
-    (length == 8 * COUNT).then(|| words.map(u64::from_ne_bytes))
+pub(crate) fn is_caught(status: &str, signal: i32) -> bool {
+    procfs::hex(status, "SigCgt").is_some_and(|caught| caught >> (signal - 1) & 1 != 0)
 }

@@ -1,18 +1,17 @@
 //! All threads of a guest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::marker::PhantomData;
-use std::time::Duration;
 
-use libc::user_regs_struct;
+use mosix_sys::guest_tracer::{Catch, Scope};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, Stop};
-use mosix_sys::tracee::{SYSCALL, ignore_gone};
+use mosix_sys::tracee::ignore_gone;
 
-use crate::park::{Parked, Saved};
-use crate::thread::{Calls, call_in, is_restart};
-use crate::{Answer, Event, NOTE_DEADLINE};
+use crate::park::{Parked, Places, Saved};
+use crate::thread::{Ending, Question, State, Thread, is_caught, status};
+use crate::{Answer, Event};
 
 /// Without `EXITKILL`, the calls that the filter stops would fail after a crash of the tracer.
 const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
@@ -24,155 +23,18 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
     | libc::PTRACE_O_TRACEEXEC
     | libc::PTRACE_O_TRACEEXIT
     | libc::PTRACE_O_EXITKILL;
-const STOP_POLL: Duration = Duration::from_micros(100);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    /// Its first stop is still to come.
-    #[default]
-    Unborn,
-    /// It is in no stop of the tracer.
-    Running,
-    /// It waits for the answer to an event.
-    Asks(Question),
-    /// It stays between two instructions.
-    Held { is_group_stopped: bool },
-    /// It is past its last stop.
-    Exiting,
-}
+/// Names a hold, from [`Tracer::hold`] to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HoldId(u64);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Question {
-    Call,
-    Result,
-    Signal(i32),
-    Birth { is_group_stopped: bool },
-    Other,
-}
-
-#[derive(Debug, Default)]
-struct Thread {
-    state: State,
-    calls: Calls,
-    must_hold: bool,
-    /// It must pass `PTRACE_EVENT_STOP` once, because an ignored signal may have ended its call.
-    owes_stop: bool,
-    /// The result of its current call is to be reported.
-    is_watched: bool,
-    /// It is still at its parking place.
-    parked: Option<Saved>,
-    /// The caller of vfork(2) that cannot stop until this child has executed a program or exited.
-    blocks: Option<i32>,
-}
-
-impl Thread {
-    fn is_to_stop(&self) -> bool {
-        self.must_hold && self.blocks.is_none()
-    }
-
-    fn needs_interrupt(&self) -> bool {
-        self.is_to_stop() || self.owes_stop || self.parked.is_some()
-    }
-
-    /// Every stop uses up a `PTRACE_INTERRUPT`, so that is renewed. The thread then stops again before its next instruction.
-    fn resume(&mut self, tid: i32, signal: i32) -> io::Result<()> {
-        self.state = State::Running;
-        if self.needs_interrupt() {
-            sys::interrupt(tid)?;
-        }
-        let needs_stop = self.parked.is_none() && (self.is_watched || self.calls.needs_stop());
-        if needs_stop { sys::deliver_and_resume_to_syscall(tid, signal) } else { sys::resume(tid, signal) }
-    }
-
-    /// In `PTRACE_EVENT_STOP`.
-    fn hold_or_resume(&mut self, tid: i32, is_group_stopped: bool) -> io::Result<()> {
-        self.owes_stop = false;
-        if self.is_to_stop() {
-            self.state = State::Held { is_group_stopped };
-            Ok(())
-        } else if is_group_stopped {
-            self.state = State::Running;
-            sys::listen(tid)
-        } else {
-            self.resume(tid, 0)
-        }
-    }
-
-    fn ask(&mut self, question: Question, event: Event) -> io::Result<Option<Event>> {
-        self.state = State::Asks(question);
-        Ok(Some(event))
-    }
-
-    fn answer(&mut self, tid: i32, question: Question, answer: Answer) -> io::Result<()> {
-        let change = |change: &dyn Fn(user_regs_struct) -> user_regs_struct| sys::set_registers(tid, change(sys::registers(tid)?));
-        match (question, answer) {
-            (Question::Birth { is_group_stopped }, Answer::Continue) => return self.hold_or_resume(tid, is_group_stopped),
-            (Question::Signal(signal), Answer::Continue) => return self.deliver(tid, signal),
-            (Question::Signal(_), Answer::Deliver(info)) => {
-                sys::set_signal_info(tid, info)?;
-                return self.deliver(tid, info.signo);
-            }
-            (_, Answer::Continue) => {}
-            (Question::Call, Answer::Watch) => self.is_watched = true,
-            (Question::Call | Question::Result, Answer::Return(value)) => {
-                change(&|now| user_regs_struct { orig_rax: u64::MAX, rax: value.cast_unsigned(), ..now })?
-            }
-            (Question::Call, Answer::Repeat) => {
-                change(&|now| user_regs_struct { orig_rax: u64::MAX, rax: now.orig_rax, rip: now.rip - SYSCALL.len() as u64, ..now })?
-            }
-            _ => return Err(io::Error::other(format!("{answer:?} is no answer to the {question:?} of thread {tid}"))),
-        }
-        self.resume(tid, 0)
-    }
-
-    fn deliver(&mut self, tid: i32, signal: i32) -> io::Result<()> {
-        let may_be_in_call = self.calls.interrupted().is_some() || sys::registers(tid)?.orig_rax.cast_signed() >= 0;
-        if may_be_in_call && self.parked.is_none() {
-            if is_caught(&status(tid)?, signal) { self.calls.before_handler(tid) } else { self.calls.hide_stop(tid) }?;
-        }
-        self.resume(tid, signal)
-    }
-
-    /// Handles a stop that concerns no other thread.
-    fn on_stop(&mut self, tid: i32, stop: Stop) -> io::Result<Option<Event>> {
-        match stop {
-            Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } => {
-                let is_group_stopped = signal != libc::SIGTRAP;
-                if self.state == State::Unborn {
-                    return self.ask(Question::Birth { is_group_stopped }, Event::Born);
-                }
-                self.parked.take().map_or(Ok(()), |saved| saved.put_back(tid))?;
-                self.calls.hide_stop(tid)?;
-                self.hold_or_resume(tid, is_group_stopped)?;
-            }
-            Stop::Event { event: libc::PTRACE_EVENT_SECCOMP, .. } => {
-                let (call, data) = (call_in(&sys::registers(tid)?), sys::event_message(tid)? as u16);
-                self.calls.note(tid, call)?;
-                match data {
-                    NOTE_DEADLINE => self.resume(tid, 0)?,
-                    _ if self.is_to_stop() => self.answer(tid, Question::Call, Answer::Repeat)?,
-                    _ => return self.ask(Question::Call, Event::Call(call, data)),
-                }
-            }
-            Stop::Event { event: libc::PTRACE_EVENT_EXIT, .. } => {
-                self.state = State::Exiting;
-                sys::resume(tid, 0)?;
-            }
-            Stop::Syscall => {
-                if self.calls.at_call(tid)? && std::mem::take(&mut self.is_watched) {
-                    let result = sys::registers(tid)?.rax.cast_signed();
-                    // Otherwise the filter stops the call again.
-                    if !is_restart(result) {
-                        return self.ask(Question::Result, Event::Returned(result));
-                    }
-                }
-                self.resume(tid, 0)?;
-            }
-            Stop::Signal(signal) => return self.ask(Question::Signal(signal), Event::Signal(sys::signal_info(tid)?)),
-            Stop::Event { .. } | Stop::Ended(_) => self.resume(tid, 0)?,
-        }
-        Ok(None)
-    }
+/// Threads that somebody wants to have stopped. Holds can overlap, but only one at a time is granted a thread.
+#[derive(Debug)]
+struct Hold {
+    threads: BTreeSet<i32>,
+    /// The threads and processes that they create join it.
+    grows: bool,
+    is_granted: bool,
 }
 
 /// The tracer of a guest. The kernel ties it to the thread that uses it, which must have no other children or tracees.
@@ -182,45 +44,65 @@ impl Thread {
 #[derive(Debug, Default)]
 pub struct Tracer {
     threads: BTreeMap<i32, Thread>,
-    has_hold: bool,
+    holds: BTreeMap<HoldId, Hold>,
+    next_hold: u64,
+    /// Threads whose loan has ended, and from which the borrower has yet to detach.
+    overdue: BTreeSet<i32>,
+    /// Processes with threads that wait for the main thread to take a `SIGSTOP`.
+    stopping: BTreeSet<i32>,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
 
 impl Tracer {
-    /// Traces all threads of these processes, and their future children. Those that are `parked` go on with what they were doing.
+    /// Traces all threads of these processes, and their future children. The processes must be frozen or parked. The threads in `parked` get the
+    /// state that is recorded there.
     pub fn seize(&mut self, processes: &[i32], parked: &Parked) -> io::Result<()> {
         for pid in processes {
-            // CRIU restores a stopped process with a pending SIGSTOP. Under a tracer, its threads would run until one has taken that.
-            while parked.0.contains_key(pid) && awaits_stop(*pid) {
-                std::thread::sleep(STOP_POLL);
+            let awaits_stop = self.note_stop(*pid);
+            for tid in procfs::threads(*pid).unwrap_or_default() {
+                let parked = parked.0.get(&tid).copied();
+                let calls = parked.map(|saved| saved.calls).unwrap_or_default();
+                self.threads.insert(tid, Thread { calls, parked, awaits_leader: awaits_stop && tid != *pid, ..Thread::default() });
+                self.attach(tid).map_err(|error| io::Error::new(error.kind(), format!("cannot trace thread {tid}: {error}")))?;
             }
-            // A thread that is not traced yet may create another.
-            while self.seize_others(*pid, parked)? {}
         }
         Ok(())
     }
 
-    /// Returns whether there were any.
-    fn seize_others(&mut self, pid: i32, parked: &Parked) -> io::Result<bool> {
-        let count = self.threads.len();
-        for tid in procfs::threads(pid).unwrap_or_default() {
-            match sys::seize(tid, OPTIONS) {
-                Ok(()) => {}
-                Err(_) if sys::peek(tid).is_ok() || procfs::status(tid).map_or(true, |it| "ZX".contains(it.state)) => continue,
-                Err(error) => return Err(io::Error::new(error.kind(), format!("cannot trace thread {tid}: {error}"))),
-            }
-            let parked = parked.0.get(&tid).copied();
-            let calls = parked.map(|saved| saved.calls).unwrap_or_default();
-            self.threads.insert(tid, Thread { state: State::Running, calls, parked, ..Thread::default() });
-            if parked.is_some() {
-                sys::interrupt(tid).or_else(ignore_gone)?;
-            }
+    /// CRIU leaves a stopped process with a pending `SIGSTOP`. Under a tracer, its threads would run until one has taken that.
+    fn note_stop(&mut self, pid: i32) -> bool {
+        let awaits_stop = procfs::status(pid).is_ok_and(|status| has_pending_stop(&status) && "RSD".contains(status.state));
+        self.stopping.extend(awaits_stop.then_some(pid));
+        awaits_stop
+    }
+
+    /// Forgets a thread that has ended.
+    fn attach(&mut self, tid: i32) -> io::Result<()> {
+        match sys::seize(tid, OPTIONS) {
+            Ok(()) => self.update(tid, |thread| (thread.state, thread.owes_stop) = (State::Running, true)),
+            Err(_) if procfs::status(tid).map_or(true, |status| "ZX".contains(status.state)) => self.remove(tid),
+            Err(error) => Err(error),
         }
-        Ok(self.threads.len() > count)
+    }
+
+    /// Whether [`Self::poll`] must be called again soon, even without a `SIGCHLD`.
+    pub fn awaits_borrower(&self) -> bool {
+        !self.overdue.is_empty()
+    }
+
+    /// Whether it traces this thread now.
+    pub fn traces(&self, tid: i32) -> bool {
+        self.threads.get(&tid).is_some_and(|thread| thread.state != State::Lent)
+    }
+
+    /// Whether job control has stopped this thread.
+    pub fn is_stopped(&self, tid: i32) -> bool {
+        self.stopping.contains(&tid) || self.threads.get(&tid).is_some_and(|thread| thread.is_group_stopped)
     }
 
     /// The next event, with its thread. `None` if there is none now.
     pub fn poll(&mut self) -> io::Result<Option<(i32, Event)>> {
+        self.take_back();
         loop {
             let (tid, has_ended) = match sys::peek(-1) {
                 Ok(Some(found)) => found,
@@ -245,77 +127,163 @@ impl Tracer {
         thread.answer(tid, question, answer).or_else(|error| unless_killed(tid, error))
     }
 
-    /// Begins to stop the `chosen` threads, and all that they create. The caller must go on answering events until [`Self::is_holding`].
-    /// Calls that have not been reported yet are made after the hold.
-    pub fn hold(&mut self, chosen: impl Fn(i32) -> bool) -> io::Result<()> {
-        self.has_hold = true;
-        let all: Vec<i32> = self.threads.keys().copied().filter(|tid| chosen(*tid)).collect();
-        all.into_iter().try_for_each(|tid| self.update(tid, |thread| thread.must_hold = true))
+    /// For a thread that waits in a call which a file server is about to end. Returns false if it does not.
+    pub fn catch(&mut self, tid: i32, catch: Catch) -> io::Result<bool> {
+        if self.threads.get(&tid).is_none_or(|thread| thread.state != State::Running) {
+            return Ok(false);
+        }
+        self.update(tid, |thread| thread.ending = Some(Ending::Caught(catch))).map(|()| true)
     }
 
-    /// Whether all those threads have stopped or ended.
-    pub fn is_holding(&self) -> bool {
-        let is_held = |tid: &i32| self.threads.get(tid).is_some_and(|thread| matches!(thread.state, State::Held { .. }));
+    /// Lets the call of a suspended thread fail with `errno`. Any other thread is left alone.
+    pub fn fail(&mut self, tid: i32, errno: i32) -> io::Result<()> {
+        let is_suspended = |thread: &Thread| thread.is_suspended || thread.ending == Some(Ending::Caught(Catch::Suspend));
+        if self.threads.get(&tid).is_some_and(is_suspended) { self.complete(tid, -i64::from(errno)) } else { Ok(()) }
+    }
+
+    /// Lets an interrupted call return `result` instead of being made again. Its thread must not have run since.
+    pub fn complete(&mut self, tid: i32, result: i64) -> io::Result<()> {
+        self.update(tid, |thread| (thread.ending, thread.is_suspended) = (Some(Ending::Result(result)), false))
+    }
+
+    /// Lets a suspended thread make its call again.
+    pub fn repeat(&mut self, tid: i32) -> io::Result<()> {
+        self.update(tid, |thread| thread.is_suspended = false)
+    }
+
+    /// Begins to stop threads. The caller must go on answering events until [`Self::grant`] returns the hold. Calls that have not been reported
+    /// yet are made after it.
+    pub fn hold(&mut self, scope: &Scope) -> io::Result<HoldId> {
+        let (threads, grows) = match scope {
+            Scope::Thread(tid) => (vec![*tid], false),
+            Scope::Process(pid) => (procfs::threads(*pid).unwrap_or_default(), true),
+            Scope::Trees(roots) => (threads_below(roots), true),
+        };
+        let id = HoldId(self.next_hold);
+        self.next_hold += 1;
+        self.holds.insert(id, Hold { threads: threads.iter().copied().collect(), grows, is_granted: false });
+        threads.into_iter().try_for_each(|tid| self.update(tid, |_| ())).map(|()| id)
+    }
+
+    /// The next hold whose threads have all stopped or ended. The smallest comes first: it may have to finish a call that it has interrupted.
+    pub fn grant(&mut self) -> Option<HoldId> {
+        let is_taken = |tid: &i32| self.holds.values().any(|hold| hold.is_granted && hold.threads.contains(tid));
+        let is_held = |tid: &i32| self.threads.get(tid).is_some_and(|thread| thread.state == State::Held);
         // The end of a main thread is reported only after that of the others.
         let has_survivors = |tid: i32| process_of(tid) == Some(tid) && procfs::threads(tid).is_ok_and(|all| all.iter().any(is_held));
-        let mut chosen = self.threads.iter().filter(|(_, thread)| thread.must_hold);
-        chosen.all(|(tid, thread)| is_held(tid) || thread.state == State::Exiting && has_survivors(*tid))
+        let is_ready = |tid: &i32| match self.threads.get(tid).map(|thread| thread.state) {
+            Some(State::Held) => !is_taken(tid),
+            Some(State::Exiting) => has_survivors(*tid),
+            state => state.is_none(),
+        };
+        let complete = self.holds.iter().filter(|(_, hold)| !hold.is_granted && hold.threads.iter().all(is_ready));
+        let id = *complete.min_by_key(|(_, hold)| hold.threads.len())?.0;
+        self.holds.get_mut(&id)?.is_granted = true;
+        Some(id)
     }
 
-    /// Ends or cancels the hold.
-    pub fn release(&mut self) -> io::Result<()> {
-        self.has_hold = false;
-        let all: Vec<i32> = self.threads.keys().copied().collect();
-        all.into_iter().try_for_each(|tid| self.update(tid, |thread| thread.must_hold = false))
+    /// Whether a hold can never be granted, because one of its threads waits for a suspended child of vfork(2).
+    pub fn is_hopeless(&self, id: HoldId) -> bool {
+        let blocks = |thread: &Thread| thread.is_suspended && thread.blocks.is_some_and(|parent| self.has(id, parent));
+        self.threads.values().any(blocks)
     }
 
-    /// Parks the held threads, detaches from them, and ends the hold. If one of them cannot be parked, all stay held.
-    pub fn park(&mut self) -> io::Result<Parked> {
-        let mut parked = Parked::default();
-        for (tid, thread) in self.threads.iter().filter(|(_, thread)| matches!(thread.state, State::Held { .. })) {
-            parked.0.insert(*tid, Saved::of(*tid, thread.calls)?);
-        }
-        for (tid, saved) in &parked.0 {
-            match saved.park(*tid).and_then(|()| sys::detach(*tid, 0)) {
-                Ok(()) => drop(self.threads.remove(tid)),
-                Err(error) => ignore_gone(error)?,
+    /// Whether this thread belongs to a hold.
+    pub fn has(&self, id: HoldId, tid: i32) -> bool {
+        self.holds.get(&id).is_some_and(|hold| hold.threads.contains(&tid))
+    }
+
+    /// Parks the threads of a granted hold, and detaches from them. If one of them cannot be parked, all stay held.
+    pub fn park(&mut self, id: HoldId) -> io::Result<()> {
+        let (mut all, mut places) = (Vec::new(), Places::default());
+        for (tid, thread) in self.members(id).filter(|(_, thread)| thread.state == State::Held) {
+            match Saved::of(tid, thread.calls, &mut places) {
+                Ok(saved) => all.push((tid, saved)),
+                Err(error) => unless_killed(tid, error)?,
             }
         }
-        self.release().map(|()| parked)
+        for (tid, saved) in all {
+            let Some(thread) = self.threads.get_mut(&tid) else { continue };
+            thread.parked = Some(saved);
+            saved.park(tid).and_then(|()| sys::detach(tid, 0)).map(|()| thread.state = State::Lent).or_else(ignore_gone)?;
+        }
+        Ok(())
     }
 
-    /// Changes whether a thread is to stop, and stops or resumes it accordingly.
+    /// What the parked threads of a hold were doing.
+    pub fn parked(&self, id: HoldId) -> Parked {
+        Parked(self.members(id).filter_map(|(tid, thread)| Some((tid, thread.parked?))).collect())
+    }
+
+    /// Ends or cancels a hold. Its parked threads are traced again as soon as they have no other tracer.
+    pub fn release(&mut self, id: HoldId) -> io::Result<()> {
+        let Some(hold) = self.holds.remove(&id) else { return Ok(()) };
+        for tid in &hold.threads {
+            let is_lent = self.threads.get(tid).is_some_and(|thread| thread.state == State::Lent);
+            self.overdue.extend((hold.is_granted && is_lent).then_some(*tid));
+            self.update(*tid, |_| ())?;
+        }
+        self.take_back();
+        Ok(())
+    }
+
+    /// Ends a hold whose parked threads never come back.
+    pub fn abandon(&mut self, id: HoldId) -> io::Result<()> {
+        let lent: Vec<i32> = self.members(id).filter(|(_, thread)| thread.state == State::Lent).map(|(tid, _)| tid).collect();
+        lent.into_iter().try_for_each(|tid| self.remove(tid))?;
+        self.release(id)
+    }
+
+    fn members(&self, id: HoldId) -> impl Iterator<Item = (i32, &Thread)> {
+        self.holds.get(&id).into_iter().flat_map(|hold| &hold.threads).filter_map(|tid| Some((*tid, self.threads.get(tid)?)))
+    }
+
+    fn take_back(&mut self) {
+        let overdue = std::mem::take(&mut self.overdue);
+        let leaders: Vec<i32> = overdue.iter().copied().filter(|tid| process_of(*tid) == Some(*tid) && self.note_stop(*tid)).collect();
+        for tid in leaders.iter().flat_map(|pid| procfs::threads(*pid).unwrap_or_default()).filter(|tid| !leaders.contains(tid)) {
+            self.threads.entry(tid).and_modify(|thread| thread.awaits_leader |= overdue.contains(&tid));
+        }
+        self.overdue = overdue.into_iter().filter(|tid| self.attach(*tid).is_err()).collect();
+    }
+
+    /// Changes a thread, and stops or resumes it accordingly.
     fn update(&mut self, tid: i32, change: impl FnOnce(&mut Thread)) -> io::Result<()> {
         let Some(thread) = self.threads.get_mut(&tid) else { return Ok(()) };
         change(thread);
-        match thread.state {
-            State::Running if thread.needs_interrupt() => sys::interrupt(tid),
-            State::Held { is_group_stopped } => thread.hold_or_resume(tid, is_group_stopped),
-            _ => Ok(()),
-        }
-        .or_else(ignore_gone)
+        let needs = |hold: &Hold| hold.threads.contains(&tid) && thread.blocks.is_none_or(|parent| !hold.threads.contains(&parent));
+        thread.is_wanted = self.holds.values().any(needs);
+        thread.update(tid).or_else(|error| unless_killed(tid, error))
+    }
+
+    fn remove(&mut self, tid: i32) -> io::Result<()> {
+        self.threads.remove(&tid);
+        self.overdue.remove(&tid);
+        self.holds.values_mut().for_each(|hold| _ = hold.threads.remove(&tid));
+        self.end_stopping(tid)?;
+        self.unblock(tid)
+    }
+
+    /// The main thread of this process has stopped or ended, or has lost its `SIGSTOP`.
+    fn end_stopping(&mut self, pid: i32) -> io::Result<()> {
+        let threads = self.stopping.remove(&pid).then(|| procfs::threads(pid).unwrap_or_default()).into_iter().flatten();
+        threads.into_iter().try_for_each(|tid| self.update(tid, |thread| thread.awaits_leader = false))
     }
 
     fn on_stop(&mut self, tid: i32, stop: Stop) -> io::Result<Option<Event>> {
-        if let Stop::Ended(end) = stop {
-            self.threads.remove(&tid);
-            self.unblock(tid)?;
-            return Ok(Some(Event::Ended(end)));
+        let is_new = || Thread { is_wanted: self.holds.values().any(|hold| hold.threads.contains(&tid)), ..Thread::default() };
+        let thread = self.threads.entry(tid).or_insert_with(is_new);
+        // The thread has been killed during its loan, and a new one has its ID.
+        if thread.state == State::Lent {
+            *thread = Thread::default();
+            self.overdue.remove(&tid);
         }
-        // A new thread is held until the event of its creator decides. That never comes if the creator is killed first.
-        let must_hold = self.has_hold;
-        let thread = self.threads.entry(tid).or_insert_with(|| Thread { must_hold, ..Thread::default() });
         match stop {
+            Stop::Ended(end) => self.remove(tid).map(|()| Some(Event::Ended(end))),
             Stop::Event { event: event @ (libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE), .. } => {
-                let (child, must_hold) = (sys::event_message(tid)? as i32, thread.must_hold);
+                let child = sys::event_message(tid)? as i32;
                 let asked = thread.ask(Question::Other, Event::Forked(child));
-                // It may have run and ended already.
-                if sys::peek(child).is_ok() {
-                    self.threads.entry(child).or_default();
-                }
-                let blocks = (event == libc::PTRACE_EVENT_VFORK).then_some(tid);
-                self.update(child, |child| (child.must_hold, child.blocks) = (must_hold, blocks))?;
-                asked
+                self.adopt(tid, child, event == libc::PTRACE_EVENT_VFORK).and(asked)
             }
             Stop::Event { event: libc::PTRACE_EVENT_VFORK_DONE, .. } => {
                 thread.resume(tid, 0)?;
@@ -323,13 +291,32 @@ impl Tracer {
             }
             Stop::Event { event: libc::PTRACE_EVENT_EXEC, .. } => {
                 // Another thread than the main one takes over the ID of that.
-                let Thread { must_hold, is_watched, blocks, .. } =
-                    self.threads.remove(&(sys::event_message(tid)? as i32)).unwrap_or_default();
-                let thread = self.threads.entry(tid).insert_entry(Thread { must_hold, is_watched, blocks, ..Thread::default() });
-                thread.into_mut().ask(Question::Other, Event::Executed)
+                let former = sys::event_message(tid)? as i32;
+                let Thread { is_watched, blocks, .. } = self.threads.remove(&former).unwrap_or_default();
+                self.overdue.remove(&tid);
+                self.threads.insert(tid, Thread { state: State::Asks(Question::Other), is_watched, blocks, ..Thread::default() });
+                self.update(tid, |_| ()).map(|()| Some(Event::Executed))
+            }
+            Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } if self.stopping.contains(&tid) => {
+                let is_over = signal != libc::SIGTRAP || !procfs::status(tid).is_ok_and(|status| has_pending_stop(&status));
+                let event = thread.on_stop(tid, stop)?;
+                if is_over { self.end_stopping(tid).map(|()| event) } else { Ok(event) }
             }
             _ => thread.on_stop(tid, stop),
         }
+    }
+
+    /// Adds a new thread or process to the holds of its creator. It may have run already, created others, or ended.
+    fn adopt(&mut self, creator: i32, child: i32, blocks_creator: bool) -> io::Result<()> {
+        if sys::peek(child).is_ok() {
+            self.threads.entry(child).or_default().blocks = blocks_creator.then_some(creator);
+        }
+        let mut new = Vec::new();
+        for hold in self.holds.values_mut().filter(|hold| hold.grows && hold.threads.contains(&creator)) {
+            new = threads_below(&[child]);
+            hold.threads.extend(&new);
+        }
+        new.into_iter().try_for_each(|tid| self.update(tid, |_| ()))
     }
 
     /// This thread waits for no child of vfork(2) any more.
@@ -350,20 +337,24 @@ impl Tracer {
     }
 }
 
-fn status(tid: i32) -> io::Result<String> {
-    procfs::text(tid, &format!("task/{tid}/status"))
+/// The threads of these processes and of their descendants.
+fn threads_below(roots: &[i32]) -> Vec<i32> {
+    let (mut pending, mut seen, mut threads) = (roots.to_vec(), BTreeSet::new(), Vec::new());
+    while let Some(pid) = pending.pop() {
+        for tid in seen.insert(pid).then(|| procfs::threads(pid).unwrap_or_default()).into_iter().flatten() {
+            pending.extend(procfs::children(pid, tid).unwrap_or_default());
+            threads.push(tid);
+        }
+    }
+    threads
 }
 
 fn process_of(tid: i32) -> Option<i32> {
     procfs::number(&status(tid).ok()?, "Tgid")
 }
 
-fn is_caught(status: &str, signal: i32) -> bool {
-    procfs::hex(status, "SigCgt").is_some_and(|caught| caught >> (signal - 1) & 1 != 0)
-}
-
-fn awaits_stop(pid: i32) -> bool {
-    procfs::status(pid).is_ok_and(|status| status.pending >> (libc::SIGSTOP - 1) & 1 != 0 && "RSD".contains(status.state))
+fn has_pending_stop(status: &procfs::Status) -> bool {
+    status.pending >> (libc::SIGSTOP - 1) & 1 != 0
 }
 
 /// A stopped thread leaves its stop only if it is killed. Each request for it can fail then.

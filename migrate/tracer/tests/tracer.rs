@@ -5,9 +5,10 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use mosix_sys::guest_tracer::{NOTE_DEADLINE, Scope};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, End};
-use mosix_tracer::{Answer, Event, NOTE_DEADLINE, Parked, TIMED_CALLS, Tracer};
+use mosix_tracer::{Answer, Event, Parked, TIMED_CALLS, Tracer};
 use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(100);
@@ -58,7 +59,7 @@ impl Bed {
         File::create(self.dir.path().join(name)).unwrap();
     }
 
-    fn serve_until(&mut self, is_reached: impl Fn(&Self) -> bool) {
+    fn serve_until(&mut self, mut is_reached: impl FnMut(&mut Self) -> bool) {
         while self.end.is_none() && !is_reached(self) {
             assert!(self.started.elapsed() < PATIENCE, "the guest hangs: {:#?}", self.tracer);
             if let Some((tid, _)) = self.asker.take_if(|(_, since)| since.elapsed() > ROUND_TRIP) {
@@ -120,20 +121,23 @@ impl Bed {
     }
 
     fn interrupt(&mut self, way: Way, signals: bool) {
-        self.tracer.hold(|_| true).unwrap();
-        self.serve_until(|bed| bed.tracer.is_holding());
+        let hold = self.tracer.hold(&Scope::Trees(vec![self.root])).unwrap();
+        self.serve_until(|bed| bed.tracer.grant() == Some(hold));
         if way == Way::Hold || self.end.is_some() {
-            return self.tracer.release().unwrap();
+            return self.tracer.release(hold).unwrap();
         }
-        let (processes, parked) = (self.processes(), self.tracer.park().unwrap());
-        let parked: Parked = serde_json::from_slice(&serde_json::to_vec(&parked).unwrap()).unwrap();
+        let (processes, record) = (self.processes(), self.dir.path().join("parked"));
+        self.tracer.park(hold).unwrap();
+        self.tracer.parked(hold).store(&record).unwrap();
+        let parked = Parked::load(&record).unwrap();
         if way == Way::Criu {
+            self.tracer.abandon(hold).unwrap();
             self.dump_and_restore();
         }
-        if signals && parked.waiting_in(self.root).is_some() {
+        if signals && parked.threads().any(|(tid, thread)| tid == self.root && thread.repeats) {
             sys::kill(self.root, libc::SIGUSR1).unwrap();
         }
-        self.tracer.seize(&processes, &parked).unwrap();
+        if way == Way::Criu { self.tracer.seize(&processes, &parked) } else { self.tracer.release(hold) }.unwrap();
     }
 }
 

@@ -47,6 +47,8 @@ pub fn complete(staged: &Path, dir: &Path, known: Checkpoint) -> Result<Checkpoi
     let mut cores = Cores::read(staged)?;
     calls::repeat_waits(&mut cores);
     cores.save()?;
+    // The images of a guest have that state, too. Those of other processes lack the file.
+    let _ = fs::remove_file(staged.join(mosix_sys::guest_tracer::RECORD));
     // Deleted files are in the images. Their names may belong to other files.
     let deleted = unnamed::ids(staged)?;
     let files = written::written(staged)?.into_iter().filter(|file| !deleted.contains(&file.id));

@@ -8,20 +8,17 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use mosix_files::memory::MemoryCall;
 use mosix_files::trees::nameless::Nameless;
 use mosix_protocol::shared_memory::{Kind, PAGE_BYTES, StandIn};
 use mosix_shm::departure::Object;
-use mosix_shm::guest::{Faults, Link, Pause, arm, trap_array};
-use mosix_sys::visit::visit_blocked;
-use mosix_sys::{Stopped, Threads, VisitError, procfs, userfaultfd};
+use mosix_shm::guest::{Faults, Link, arm, trap_array};
+use mosix_sys::{Stopped, VisitError, descriptors, procfs, userfaultfd};
 
-use super::VISIT_LIMIT;
 use super::layout::Layout;
-use crate::recall::notifier::{ERESTARTNOINTR, Held, Notifier};
+use crate::recall::notifier::{Held, Notifier};
 use crate::recall::{examine, supervisor};
 
 /// Addresses that neither the kernel nor the usual allocators choose.
@@ -29,8 +26,6 @@ pub(super) const WINDOW: Range<u64> = 0x2a00_0000_0000..0x2a04_0000_0000;
 /// Home closes an array that no process had mapped at two searches; one can miss a process that forks and exits. They have this interval, and
 /// precede each new array.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// A call that is held during a dump is examined again after this long.
-const DUMP_INTERVAL: Duration = Duration::from_millis(1);
 const PROTECTION: u64 = (libc::PROT_READ | libc::PROT_WRITE) as u64;
 
 /// Whether a held call maps an array as Python does.
@@ -53,8 +48,6 @@ pub(super) struct Arrays {
     /// Those that the last search did not find.
     unused: BTreeSet<u16>,
     next_search: Instant,
-    /// At most one call of each thread.
-    held: Vec<Held>,
     /// The userfaultfd for the new mappings of each process.
     userfaultfds: BTreeMap<i32, OwnedFd>,
     /// A mapping has failed. Its call is restarted, and must then run at home.
@@ -70,50 +63,41 @@ impl Arrays {
             next_number: objects.len() as u16,
             unused: BTreeSet::new(),
             next_search: Instant::now() + SEARCH_INTERVAL,
-            held: Vec::new(),
             userfaultfds: BTreeMap::new(),
             has_failed: false,
         }
     }
 
-    /// Takes a call that [`is_mapping`].
-    pub(super) fn add(&mut self, call: Held) {
-        self.held.push(call);
+    /// Answers a call that [`is_mapping`].
+    pub(super) fn answer(&mut self, call: &Held, notifier: &Notifier, link: &mut Link, faults: &mut Faults) {
+        if self.map(call, notifier, link, faults).is_none() {
+            supervisor::answer(notifier, call, false);
+        }
     }
 
     /// When [`Self::advance`] has work.
     pub(super) fn due(&self) -> Option<Instant> {
-        if self.held.is_empty() { (!self.attached.is_empty()).then_some(self.next_search) } else { Some(Instant::now() + DUMP_INTERVAL) }
+        (!self.attached.is_empty()).then_some(self.next_search)
     }
 
-    /// Answers the held calls, and closes unused arrays. An error means that the file server has ended.
-    pub(super) fn advance(&mut self, notifier: &Notifier, link: &mut Link, faults: &mut Faults) -> io::Result<()> {
-        for call in std::mem::take(&mut self.held) {
-            match Pause::exclude() {
-                Some(_no_dump) if self.map(&call, notifier, link, faults).is_some() => {}
-                None if procfs::status(call.tid).is_ok_and(|status| status.tracer == 0) => self.held.push(call),
-                // This restarts the call of a thread that a dump is stopping.
-                _ => supervisor::answer(notifier, &call, false),
-            }
-        }
-        if !self.attached.is_empty() && self.next_search <= Instant::now() { self.close_unused(link) } else { Ok(()) }
+    /// Closes unused arrays. An error means that the file server has ended.
+    pub(super) fn advance(&mut self, link: &mut Link) -> io::Result<()> {
+        if self.due().is_some_and(|due| due <= Instant::now()) { self.close_unused(link) } else { Ok(()) }
     }
 
     /// `None`: the call is still held.
     fn map(&mut self, call: &Held, notifier: &Notifier, link: &mut Link, faults: &mut Faults) -> Option<()> {
         let [_, bytes, _, _, fd, offset] = call.arguments;
         examine::flags(call.tid, fd as i32).filter(|flags| flags & libc::O_ACCMODE == libc::O_RDWR && !self.has_failed)?;
-        let (stand_in, pid) = (self.stand_in(&descriptor(call), link)?, examine::process_of(call.tid)?);
+        let stand_in = self.stand_in(&descriptor(call), link)?;
         let taken: Vec<_> = procfs::maps(&procfs::text(call.tid, "maps").ok()?).filter_map(|entry| entry.addresses()).collect();
         let mapping = first_gap(&Layout::get().arrays, &taken, bytes.next_multiple_of(PAGE_BYTES))?;
         self.userfaultfds.retain(|_, uffd| !userfaultfd::has_ended(uffd.as_fd()));
-        let lent = OnceLock::new();
-        let unblock = || {
-            lent.get_or_init(|| notifier.add_descriptor(call, stand_in.as_fd()).ok());
-            notifier.fail(call, ERESTARTNOINTR);
-        };
-        let result = visit_blocked(call.tid, Threads::One, VISIT_LIMIT, unblock, |stopped| {
-            let Some(fd) = lent.get().copied().flatten().map(|fd| fd as u64) else { return Ok(Err(io::ErrorKind::QuotaExceeded.into())) };
+        let mut map = |stopped: &mut Stopped, pid: i32| {
+            let fd = match descriptors::pass(stopped, pid, stand_in.as_fd()) {
+                Ok(fd) => fd,
+                Err(error) => return Ok(Err(error)),
+            };
             let flags = (libc::MAP_SHARED | libc::MAP_FIXED_NOREPLACE) as u64;
             let mapped = stopped.call(libc::SYS_mmap, &[mapping.start, bytes, PROTECTION, flags, fd, offset])?;
             let _ = stopped.call(libc::SYS_close, &[fd])?;
@@ -121,15 +105,20 @@ impl Arrays {
                 return Ok(Err(error));
             }
             let trapped = self.trap(stopped, pid, &mapping, faults)?;
-            match trapped {
-                Ok(()) => stopped.set_result(mapping.start),
-                Err(_) => drop(stopped.call(libc::SYS_munmap, &[mapping.start, bytes])?),
+            if trapped.is_err() {
+                let _ = stopped.call(libc::SYS_munmap, &[mapping.start, bytes])?;
             }
-            Ok(trapped)
+            Ok::<_, VisitError>(trapped)
+        };
+        let mut has_failed = false;
+        let _ = notifier.inject(call, |stopped, pid| {
+            let mapped = map(stopped, pid)?;
+            // `EEXIST`: another thread has just taken these addresses.
+            has_failed = mapped.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::AlreadyExists);
+            Ok(mapped.ok().map(|()| mapping.start.cast_signed()))
         });
-        // `EEXIST`: another thread has just taken these addresses.
-        self.has_failed = matches!(result, Ok(Err(error)) if error.kind() != io::ErrorKind::AlreadyExists);
-        lent.get().map(drop)
+        self.has_failed = has_failed;
+        Some(())
     }
 
     fn trap(&mut self, stopped: &mut Stopped, pid: i32, mapping: &Range<u64>, faults: &mut Faults) -> Result<io::Result<()>, VisitError> {

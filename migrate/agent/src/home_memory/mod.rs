@@ -154,16 +154,7 @@ impl HomeMemory {
         guest.kill().context("cannot kill a guest whose semaphores are not served")
     }
 
-    /// CRIU is about to resume the guest: keeps it from running until [`Self::arm`].
-    pub(crate) fn hold(&self, guest: &Freezer, mut pids: impl Iterator<Item = i32>) -> Result<()> {
-        if self.has_stand_ins() {
-            let room = Freezer::create_child(guest.dir().join(WAITING_ROOM))?;
-            pids.try_for_each(|pid| room.enter(pid))?;
-        }
-        Ok(())
-    }
-
-    /// CRIU has detached: makes the stand-ins fault, and lets the guest run. After an error none of it has run, and it stays frozen.
+    /// CRIU has detached: makes the stand-ins fault. After an error none of it has run, and it stays frozen.
     pub(crate) fn arm(&mut self, guest: &Freezer) -> Result<()> {
         let Some(to_server) = self.to_server.as_ref().filter(|_| self.has_stand_ins()) else {
             self.kept.clear();
@@ -189,16 +180,6 @@ impl HomeMemory {
             }
             mosix_sys::descriptors::send(to_server.as_fd(), uffd.as_fd()).context("the supervisor of system calls has ended")?;
             self.kept.push(uffd);
-        }
-        Ok(())
-    }
-
-    /// Lets the armed guest run.
-    pub(crate) fn release(&self, guest: &Freezer) -> Result<()> {
-        if self.has_stand_ins() {
-            let room = Freezer::known(guest.dir().join(WAITING_ROOM));
-            room.read_members()?.into_iter().try_for_each(|pid| mosix_criu::freezer::enter_or_gone(guest.dir(), pid))?;
-            room.remove();
         }
         Ok(())
     }

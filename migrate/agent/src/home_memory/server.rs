@@ -3,13 +3,13 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
-use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use mosix_protocol::agent::HeldCall;
-use mosix_shm::guest::{Faults, Link, Surroundings};
+use mosix_shm::guest::{Faults, Link, Registers, Surroundings};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -71,13 +71,12 @@ impl Ends {
     }
 
     /// Returns the queue, and the thread's function.
-    pub(crate) fn into_server(self, notifier: &OnceLock<Notifier>) -> (Queue, impl FnOnce() + Send) {
+    pub(crate) fn into_server(self, notifier: &Notifier) -> (Queue, impl FnOnce() + Send) {
         let (requests, queued) = channel();
         (Queue { requests: Some(requests), bell: self.bell.clone() }, move || self.serve(&queued, notifier))
     }
 
-    fn serve(self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) {
-        let _ = std::fs::write("/proc/thread-self/comm", mosix_sys::visit::BRIEF_TRACER);
+    fn serve(self, queued: &Receiver<Request>, notifier: &Notifier) {
         // Each forked process takes a descriptor.
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
@@ -114,33 +113,33 @@ struct Server {
 
 impl Server {
     /// Returns false when all processes of the guest have ended.
-    fn step(&mut self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) -> Result<bool> {
+    fn step(&mut self, queued: &Receiver<Request>, notifier: &Notifier) -> Result<bool> {
         let ready = self.wait()?;
         let [from_init, bell, link, spaces @ ..] = &ready[..] else { return Ok(true) };
         if *link {
             self.link.receive().context("the server of home's files has ended")?;
         }
-        self.faults.serve(spaces, &mut self.link, &mut self.fence)?;
+        self.faults.serve(spaces, &mut self.link, &mut Supervisor { fence: &mut self.fence, notifier })?;
         if *from_init {
             self.faults.add(mosix_sys::descriptors::receive(self.from_init.as_fd())?.context("init has ended")?);
             self.arrays.get_or_insert_with(Arrays::new);
         }
         let is_open = !*bell || self.take_requests(queued, notifier)?;
-        if let Some(notifier) = notifier.get() {
-            self.arrays.iter_mut().try_for_each(|arrays| arrays.advance(notifier, &mut self.link, &mut self.faults))?;
-            self.waits.advance(&self.link.take_woken(), notifier);
-        }
+        self.arrays.iter_mut().try_for_each(|arrays| arrays.advance(&mut self.link))?;
+        self.waits.advance(&self.link.take_woken(), notifier);
         Ok(is_open)
     }
 
     /// Returns false if the queue is closed.
-    fn take_requests(&mut self, queued: &Receiver<Request>, notifier: &OnceLock<Notifier>) -> Result<bool> {
+    fn take_requests(&mut self, queued: &Receiver<Request>, notifier: &Notifier) -> Result<bool> {
         let _ = self.bell.read();
         loop {
-            match (queued.try_recv(), notifier.get()) {
-                (Ok(Request::Wait(call, object)), Some(notifier)) => self.waits.add(call, object, notifier, &mut self.link)?,
-                (Ok(Request::MapArray(call)), _) => self.arrays.get_or_insert_with(Arrays::new).add(call),
-                (result, _) => return Ok(!matches!(result, Err(TryRecvError::Disconnected))),
+            match queued.try_recv() {
+                Ok(Request::Wait(call, object)) => self.waits.add(call, object, notifier, &mut self.link)?,
+                Ok(Request::MapArray(call)) => {
+                    self.arrays.get_or_insert_with(Arrays::new).answer(&call, notifier, &mut self.link, &mut self.faults);
+                }
+                Err(error) => return Ok(error == TryRecvError::Empty),
             }
         }
     }
@@ -156,9 +155,22 @@ impl Server {
     }
 }
 
-impl Surroundings for Fence {
+struct Supervisor<'a> {
+    fence: &'a mut Fence,
+    notifier: &'a Notifier,
+}
+
+impl Surroundings for Supervisor<'_> {
+    fn stop(&mut self, tid: i32) -> Option<Registers> {
+        self.notifier.stop(tid)
+    }
+
+    fn resume(&mut self, registers: Option<Registers>) {
+        self.notifier.resume(registers);
+    }
+
     fn has_output_arrived(&mut self, tid: i32) -> bool {
-        Self::has_output_arrived(self, tid)
+        self.fence.has_output_arrived(tid)
     }
 
     fn is_recalled(&self, tid: i32) -> bool {
@@ -166,6 +178,7 @@ impl Surroundings for Fence {
     }
 
     fn recall(&mut self, tid: i32, name: &str) {
-        register::note_fault(tid, HeldCall::new("a bulk or atomic access", &format!("/dev/shm/{name}"), false));
+        // The thread repeats its instruction after any stop, and so needs no suspension.
+        let _ = register::add(tid, HeldCall::new("a bulk or atomic access", &format!("/dev/shm/{name}"), false), 0);
     }
 }

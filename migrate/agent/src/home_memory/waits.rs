@@ -1,27 +1,22 @@
 //! Threads that wait on a semaphore of home. The seccomp filter holds their futex(2), and home waits on the real futex.
 //!
-//! Neither a signal nor a tracer interrupts a held call. So each wait is restarted at an interval, at which the kernel handles these as it would
-//! in the futex.
+//! No signal interrupts a held call. So each wait is restarted at an interval, at which the kernel handles signals as it would in the futex.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mosix_protocol::shared_memory::{Kind, PAGE_BYTES, StandIn};
-use mosix_shm::guest::{Link, restart_call};
-use mosix_sys::{procfs, sys};
+use mosix_shm::guest::Link;
+use mosix_sys::sys;
+use mosix_tracer::{Answer, Restart};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::recall::notifier::{Held, Notifier};
 
 /// A signal reaches a waiting thread this late at most.
 const RESTART_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval while a dump is about to stop the thread.
-const DUMP_INTERVAL: Duration = Duration::from_millis(1);
-/// The kernel restarts the call, unless a handler without `SA_RESTART` runs; or unless any handler runs.
-const ERESTARTSYS: i32 = 512;
-const ERESTARTNOHAND: i32 = 514;
 
-/// Holds at most one call of each thread.
+/// Holds the current call of each thread, and those that the tracer has interrupted within the last interval.
 #[derive(Default)]
 pub(super) struct Waits(Vec<Wait>);
 
@@ -45,6 +40,7 @@ impl Waits {
         let now = Instant::now();
         match time_left(&call) {
             Ok(left) => {
+                notifier.answer(&call, Answer::Later(restart_of(&call)));
                 self.0.push(Wait { call, object, restart: now + RESTART_INTERVAL, timeout: left.and_then(|left| now.checked_add(left)) });
                 link.wait(object, call.arguments[2] as u32)
             }
@@ -63,13 +59,14 @@ impl Waits {
     /// Ends the waits on the `woken` semaphores, and those that are due.
     pub(super) fn advance(&mut self, woken: &BTreeSet<u16>, notifier: &Notifier) {
         let now = Instant::now();
-        self.0.retain_mut(|wait| {
+        self.0.retain(|wait| {
             if woken.contains(&wait.object) {
                 notifier.succeed(&wait.call);
             } else if wait.timeout.is_some_and(|timeout| timeout <= now) {
                 notifier.fail(&wait.call, libc::ETIMEDOUT);
-            } else if now < wait.restart || !wait.interrupt(notifier) {
-                wait.restart = wait.restart.max(now + DUMP_INTERVAL);
+            } else if wait.restart <= now {
+                notifier.answer(&wait.call, Answer::Interrupt(restart_of(&wait.call)));
+            } else {
                 return true;
             }
             false
@@ -77,23 +74,8 @@ impl Waits {
     }
 }
 
-impl Wait {
-    /// Returns false if the call is still held.
-    fn interrupt(&self, notifier: &Notifier) -> bool {
-        let call = &self.call;
-        // A relative timeout would begin again.
-        let is_relative = self.timeout.is_some() && !is_absolute(call);
-        let code = if call.arguments[3] == 0 { ERESTARTSYS } else { ERESTARTNOHAND };
-        if !is_relative && restart_call(call.tid, || notifier.fail(call, code)) {
-            return true;
-        }
-        // A futex may wake without a reason. Another tracer has not necessarily interrupted the thread yet, which would then see the code.
-        let must_end = is_relative || !procfs::status(call.tid).is_ok_and(|status| status.tracer == 0 && status.state != 'Z');
-        if must_end {
-            notifier.succeed(call);
-        }
-        must_end
-    }
+fn restart_of(call: &Held) -> Restart {
+    if call.arguments[3] == 0 { Restart::IfWanted } else { Restart::IfUnhandled }
 }
 
 fn is_absolute(call: &Held) -> bool {

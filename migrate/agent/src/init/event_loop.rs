@@ -16,7 +16,6 @@ use crate::migration::restore::RestoreEvent;
 use crate::order::outbound::{self, Need};
 use crate::order::pending_output::Source;
 use crate::processes::{Look, ParentNews};
-use crate::recall::kills::Requests;
 
 /// The components for which poll(2) has reported events.
 struct Ready {
@@ -128,7 +127,7 @@ impl Agent {
             self.files.interest(),
             self.proxies.reports(),
             self.recalls.bell().filter(|_| is_running),
-            self.recalls.kills().map(Requests::as_fd).filter(|_| is_running),
+            self.recalls.kill_interest().filter(|_| is_running),
             self.recalls.memory.interest().filter(|_| is_running),
             self.files.server_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
             self.lookups.interest().filter(|_| is_running),
@@ -176,7 +175,7 @@ impl Agent {
     pub(crate) fn serve_calls_until_order(&mut self) -> Result<()> {
         while !self.control.has_order_within(Duration::ZERO) {
             self.publish_pending_output();
-            let (kills, fence) = (self.recalls.kills().map(Requests::as_fd), self.files.server_fence.as_ref().map(AsFd::as_fd));
+            let (kills, fence) = (self.recalls.kill_interest(), self.files.server_fence.as_ref().map(AsFd::as_fd));
             let mut fds: Vec<_> =
                 [fence, kills, Some(self.control.as_fd())].into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
             let _ = poll(&mut fds, PollTimeout::NONE);
@@ -245,7 +244,6 @@ impl Agent {
         self.listeners.take_listening().into_iter().try_for_each(|id| self.send(FromAgent::Listens { id }))?;
         self.recalls.check_fifos(|| self.freezer.members());
         self.datagrams.take_closed().into_iter().try_for_each(|id| self.send(FromAgent::Eof { id }))?;
-        self.migration.sample_timeouts(|| self.freezer.members());
         self.processes.scan(&mut Sender { control: &mut self.control, files: &mut self.files })
     }
 

@@ -14,7 +14,7 @@ use nix::unistd::{Pid, getpgid};
 use super::Agent;
 use crate::order::outbound;
 use crate::processes::Look;
-use crate::recall::kills::{Request, Requests, is_of_guest};
+use crate::recall::kills::{Request, is_of_guest};
 
 /// Bit of that capability in `CapEff`.
 const CAP_KILL: u64 = 1 << 5;
@@ -22,7 +22,7 @@ const CAP_KILL: u64 = 1 << 5;
 impl Agent {
     /// Serves the waiting call, if there is one. Takes a round trip to home.
     pub(super) fn serve_kill(&mut self) -> Result<()> {
-        let Some(request) = self.recalls.kills().and_then(Requests::take) else { return Ok(()) };
+        let Some(request) = self.recalls.kills().and_then(|kills| kills.take()) else { return Ok(()) };
         let result = match self.kill_for_home(request) {
             Some(kill) => self.ask_home(kill)?,
             None => KillResult::Unserved,
@@ -96,7 +96,7 @@ impl Agent {
     fn group(&self, pgid: i32, signo: i32) -> Target {
         let is_member = |pid: &i32| getpgid(Some(Pid::from_raw(*pid))) == Ok(Pid::from_raw(pgid));
         let members = procfs::pids().unwrap_or_default().into_iter().filter(is_member);
-        let (mut reached, others): (Vec<i32>, Vec<i32>) = members.partition(|pid| is_of_guest(*pid, self.setup.ppid));
+        let (mut reached, others): (Vec<i32>, Vec<i32>) = members.partition(|pid| is_of_guest(*pid));
         if !reached.is_empty() && ![libc::SIGKILL, libc::SIGSTOP].contains(&signo) {
             // These pass the signal on by themselves.
             reached.extend(others.into_iter().filter(|pid| self.proxies.has(*pid) || *pid == self.setup.ppid && *pid > 1));

@@ -98,14 +98,14 @@ impl Agent {
             ToAgent::GoOn { .. } => {}
             ToAgent::Abort | ToAgent::Kill | ToAgent::Release => self.migration.end(),
             ToAgent::Take { pid, members, ends, outputs } => {
-                self.recalls.have_left(&members);
+                self.recalls.have_left(&members)?;
                 self.relay().split_off(pid, &members, ends, &outputs)?;
             }
             ToAgent::OverdueRecall(begins) => self.recalls.count_overdue(begins),
             ToAgent::Stays => {
                 // The images of a frozen guest contain the held calls already.
                 if phase == Phase::Running {
-                    self.recalls.fail()
+                    self.recalls.fail()?
                 } else {
                     self.recalls.ask_again()
                 }

@@ -36,26 +36,25 @@ pub(crate) fn run(
 ) -> Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     setsid()?;
-    let mut layout = FileLayout::of(&setup, &trees);
+    let mut layout = FileLayout::of(&setup, &trees, surroundings.is_home());
     let (mut seat, mut file_ends) = Seat::create(control, home, &mut setup, trees, surroundings.is_home())?;
     container.root.map_or(Ok(()), |root| files::enter_container(root, &mut setup))?;
     file_ends.extend(container.users.map(|users| (USERS.to_owned(), users)));
     loop {
-        let mut agent = start(seat, setup, file_ends, &mut surroundings, layout)?;
+        let mut agent = start(seat, setup, file_ends, &surroundings, layout)?;
         agent.serve()?;
         let Some(idle) = agent.into_idle_seat() else { return Ok(()) };
         seat = idle;
         seat.clear()?;
         let Some((site, next, trees)) = seat.await_job()? else { return Ok(()) };
-        (surroundings.site, layout, setup) = (Some(site), FileLayout::of(&next, &trees), next);
-        surroundings.patcher.decode_own_library();
+        (surroundings.site, layout, setup) = (Some(site), FileLayout::of(&next, &trees, site.is_home), next);
         file_ends = seat.admit(&mut setup)?;
     }
 }
 
-fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &mut Surroundings, layout: FileLayout) -> Result<Agent> {
+fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &Surroundings, layout: FileLayout) -> Result<Agent> {
     let Seat { control, sigchld, mut files, fixtures } = seat;
-    let (recalls, filter_socket) = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
+    let recalls = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
     let channels = Channels::open(take(&mut setup.channels), &mut guest_ends)?;
@@ -65,7 +64,6 @@ fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &m
     }
     let freezer = Freezer::known(&setup.freezer);
     guest_ends.extend(file_ends);
-    guest_ends.extend(filter_socket);
     let parent = ParentLink::new(ancestors::start(&setup, terminal.pty(), guest_ends)?, Leaders::new(&setup));
     Ok(Agent {
         setup,

@@ -10,25 +10,27 @@ use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
 use mosix_files::trees::locked_file;
 use mosix_protocol::agent::{Setup, SkeletonSpec};
-use mosix_shm::guest::Pause;
 use mosix_transfer::failure::{FirstError, classify};
 
 use crate::processes::cgroups::join_cgroups;
 use crate::processes::descendants;
 use crate::recall;
+use crate::recall::departure::{self, Departure};
+use crate::recall::kills::Requests;
 
 /// In the image directory: the children of init that CRIU dumps along (patch 0027).
 const ORPHANS: &str = "orphans";
 /// In the image directory: CRIU may leave out the kernel's worker threads of io_uring (patch 0028).
 const DROP_IO_WORKERS: &str = "drop-io-workers";
 
-/// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto.
+/// Dumps the guest into `images_dir`; it stays frozen. `beside` may veto. For `kills` see [`Departure::begin`].
 pub(crate) fn dump(
     setup: &Setup,
     freezer: &Freezer,
     external: &[String],
     images_dir: &str,
     skeleton: Option<&SkeletonSpec>,
+    kills: Option<&Requests>,
     beside: &mut dyn FnMut(Moment) -> Result<()>,
 ) -> Result<Held> {
     let common = DumpOptions {
@@ -48,19 +50,22 @@ pub(crate) fn dump(
     }
     let aside: Vec<PathBuf> = setup.dump_cgroups.iter().map(PathBuf::from).collect();
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
-    let (mut veto, mut pause) = (FirstError::default(), None);
+    let (mut veto, mut lent) = (FirstError::default(), None::<Departure>);
     let beside: &mut dyn FnMut(Moment) -> Result<(), String> = &mut |moment| {
-        let recorded = match moment {
-            Moment::Before => Ok(()),
-            Moment::Stopped => stat_times::store(&freezer.members(), Path::new(images_dir)).context("cannot store its start times"),
-            Moment::Held { .. } => recall::release(images_dir),
+        let (dir, members) = (Path::new(images_dir), || freezer.members());
+        let agreed = match (moment, &lent) {
+            (Moment::Before, _) => beside(moment).and_then(|()| Departure::begin(members(), kills)).map(|begun| lent = begun),
+            (Moment::Stopped, _) => {
+                stat_times::store(&members(), dir).context("cannot store its start times").and_then(|()| beside(moment))
+            }
+            (Moment::Held { .. }, Some(lent)) => lent.complete_images(dir).and_then(|()| beside(Moment::Held { since: lent.since })),
+            (Moment::Held { .. }, None) => beside(moment),
         };
-        let agreed = recorded.and_then(|()| beside(moment));
-        let paused = agreed.and_then(|()| if moment == Moment::Before { Ok(Pause::begin().map(|begun| pause = begun)?) } else { Ok(()) });
-        paused.map_err(|error| veto.keep(classify(&error)))
+        agreed.map_err(|error| veto.keep(classify(&error)))
     };
     let result = dump_and_hold(&Criu::at(crate::files::node_files::criu()), &request, &options, freezer, &aside, deadline, beside);
     if result.is_err() {
+        departure::take_back(freezer.members())?;
         join_cgroups(setup, &freezer.members())?;
     }
     result.map_err(|error| veto.take(classify(&error.into())).into())
@@ -115,5 +120,6 @@ pub(crate) fn resume(setup: &Setup, freezer: &Freezer) -> Result<()> {
     if let Err(error) = join_cgroups(setup, &freezer.members()) {
         eprintln!("mosix-agent: {error:#}");
     }
+    departure::take_back(freezer.members())?;
     freezer.thaw().context("the guest stays frozen")
 }

@@ -19,7 +19,7 @@ use crate::order::inbound::may_reveal_change;
 use crate::processes::Look;
 use crate::recall::{self, anchors};
 
-/// Interval at which parked processes accept connections before a dump.
+/// Interval at which recalled processes accept connections before a dump.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum unread input that migrates. It must fit into a message.
 const MAX_UNREAD_BYTES: usize = MAX_MESSAGE_BYTES - (256 << 10);
@@ -54,8 +54,8 @@ impl Agent {
             Ok(external) => external,
             Err(error) => return self.send(FromAgent::DumpFailed { error: classify(&error) }),
         };
-        let (setup, freezer) = (self.setup.clone(), self.freezer.clone());
-        let result = criu_dump::dump(&setup, &freezer, &external.keys, images_dir, skeleton, &mut |moment| {
+        let (setup, freezer, kills) = (self.setup.clone(), self.freezer.clone(), self.recalls.kills());
+        let result = criu_dump::dump(&setup, &freezer, &external.keys, images_dir, skeleton, kills.as_deref(), &mut |moment| {
             match moment {
                 // 2. Announce
                 Moment::Before => {
@@ -125,10 +125,9 @@ impl Agent {
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {
         self.lookups.check()?;
         self.recalls.store_backlog(images_dir)?;
-        if self.recalls.checks_paths {
+        if self.recalls.checks_paths() {
             mosix_attributes::stat_times::store_unread(self.setup.numbers, images_dir)?;
         }
-        self.migration.store_timeouts(images_dir).map_err(|error| anyhow!("{error}"))?;
         let waits = self.setup.network.is_some();
         let step = DumpStep::Stopped { waits };
         if waits { self.confirm(step) } else { self.send(FromAgent::Step(step)) }

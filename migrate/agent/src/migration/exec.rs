@@ -14,7 +14,7 @@ use nix::unistd::{Pid, setpgid};
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use crate::files::Replacements;
-use crate::recall::supervisor;
+use crate::recall::program;
 use crate::sys::{self, Fork};
 
 /// A child that is stopped before the first instruction of its program. Dropping this kills it.
@@ -28,11 +28,13 @@ impl Stopped {
         let ((permission, permit), (failure, report)) = (pipe_with(PipeFlags::CLOEXEC)?, pipe_with(PipeFlags::CLOEXEC)?);
         if let Fork::Child = sys::fork_as(setup.pid).with_context(|| format!("cannot create a process with PID {}", setup.pid))? {
             drop((permit, failure));
-            run_child(exec, ends, (setup.pgid == setup.pid).then_some(setup.pid).or(group), permission, report);
+            run_child(setup, exec, ends, (setup.pgid == setup.pid).then_some(setup.pid).or(group), permission, report);
         }
         drop((permission, report));
         let child = Self { pid: setup.pid };
-        seize(child.pid, libc::PTRACE_O_TRACEEXEC | libc::PTRACE_O_EXITKILL).context("cannot trace the new process")?;
+        // The calls that its filter holds before execve(2) are ours.
+        seize(child.pid, libc::PTRACE_O_TRACEEXEC | libc::PTRACE_O_TRACESECCOMP | libc::PTRACE_O_EXITKILL)
+            .context("cannot trace the new process")?;
         File::from(permit).write_all(&[0])?;
         loop {
             match wait(child.pid, true)? {
@@ -49,7 +51,7 @@ impl Stopped {
         Err(anyhow!(if why.is_empty() { "the new process was killed".into() } else { why }))
     }
 
-    /// Lets the program run.
+    /// Lets the program run when it is thawed.
     pub(crate) fn release(self) -> Result<()> {
         detach(self.pid, 0).context("cannot release the new process")?;
         std::mem::forget(self);
@@ -65,14 +67,14 @@ impl Drop for Stopped {
     }
 }
 
-fn run_child(exec: &Exec, ends: &Replacements, group: Option<i32>, permission: OwnedFd, mut report: OwnedFd) -> ! {
+fn run_child(setup: &Setup, exec: &Exec, ends: &Replacements, group: Option<i32>, permission: OwnedFd, mut report: OwnedFd) -> ! {
     let become_program = || {
         File::from(permission).read_exact(&mut [0])?;
         if let Some(group) = group {
             setpgid(Pid::from_raw(0), Pid::from_raw(group)).with_context(|| format!("cannot join the process group {group}"))?;
         }
         let borrowed: Vec<_> = ends.iter().map(|(key, end)| (key.clone(), end.as_fd())).collect();
-        exec.become_program(&borrowed, &mut report, || supervisor::before_exec(ends))
+        exec.become_program(&borrowed, &mut report, || program::install(setup.images_dir.as_ref()))
     };
     let Err(error) = become_program();
     // The parent reports a failure without a text, too.

@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 
-use mosix_criu::images::limits::Limits;
 use mosix_criu::images::processes_in;
 use mosix_protocol::agent::{Placed, ToAgent};
 use mosix_protocol::local::MoveError;
@@ -55,8 +54,8 @@ pub(crate) struct Migration {
     served: Vec<Placed>,
     /// Orders that arrived during a dump.
     postponed: VecDeque<ToAgent>,
-    /// Timeouts of the guest's blocked calls, for the next dump.
-    timeouts: Option<Limits>,
+    /// The restored processes, until they run.
+    waiting: detach::WaitingRoom,
     /// Why init has vetoed the restore. CRIU returns only the text.
     veto: FirstError,
 }
@@ -88,18 +87,7 @@ impl Migration {
     }
 
     fn begin_running(&mut self) {
-        (self.phase, self.timeouts) = (Phase::Running, Some(Limits::begin()));
-    }
-
-    /// Call this periodically while the guest runs.
-    pub(crate) fn sample_timeouts(&mut self, pids: impl FnOnce() -> Vec<i32>) {
-        if let Some(timeouts) = &mut self.timeouts {
-            timeouts.look(pids);
-        }
-    }
-
-    fn store_timeouts(&self, images_dir: &Path) -> io::Result<()> {
-        self.timeouts.as_ref().map_or(Ok(()), |timeouts| timeouts.store(images_dir))
+        self.phase = Phase::Running;
     }
 
     /// The reason why a dump cannot begin, if any.

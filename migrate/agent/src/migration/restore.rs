@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use mosix_attributes::credits;
 use mosix_criu::images::{numbers_in, sockets, written};
-use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Placed, Supply};
+use mosix_protocol::agent::{Carried, FromAgent, MemoryOrder, Supply};
 use mosix_protocol::local::MoveError;
 use mosix_transfer::exec::Exec;
 use mosix_transfer::failure::classify;
 
+use super::detach::WaitingRoom;
 use crate::init::Agent;
 use crate::processes::{ParentOrder, ancestors, cgroups, stat_files};
 use crate::workshop::WORKSHOP;
@@ -36,7 +37,7 @@ impl Agent {
     /// 3. **Restore.** The images are complete. Init adapts them to this node, and CRIU restores the processes. A placed job is executed instead.
     /// 4. **Prepare.** The processes exist but have not run. Init does all remaining work that can fail.
     /// 5. **Commit.** Home has chosen this copy, and CRIU resumes it.
-    /// 6. **Run.** Init makes the stand-ins for semaphores fault, delivers unread input and starts to relay.
+    /// 6. **Run.** Init gives the guest to its tracer, makes the stand-ins for semaphores fault, delivers unread input and starts to relay.
     pub(crate) fn restore(&mut self, event: RestoreEvent) -> Result<()> {
         match event {
             // 1. Ready
@@ -66,11 +67,11 @@ impl Agent {
             },
             // 6. Run
             RestoreEvent::Resumed => {
-                if let Err(error) = self.recalls.memory.arm(&self.freezer) {
+                if let Err(error) = self.recalls.trace(&self.setup).and_then(|()| self.recalls.memory.arm(&self.freezer)) {
                     self.freezer.kill()?;
                     return self.restore(RestoreEvent::Failed { error: classify(&error), never_ran: true });
                 }
-                self.recalls.memory.release(&self.freezer)?;
+                std::mem::take(&mut self.migration.waiting).leave(&self.freezer).context("cannot thaw the restored processes")?;
                 self.start_relaying()
             }
             // After a veto CRIU kills the processes, and the parent reports the failure.
@@ -95,16 +96,16 @@ impl Agent {
         self.send(FromAgent::Ready { keys })
     }
 
-    fn create_processes(&mut self, carried: Carried) -> Result<()> {
+    fn create_processes(&mut self, mut carried: Carried) -> Result<()> {
         ancestors::reserve_numbers(&self.setup, carried.max_tid).context("cannot reserve the guest's PIDs")?;
-        self.migration.begin_restore(carried.unread, carried.served.clone());
+        self.migration.begin_restore(std::mem::take(&mut carried.unread), carried.served.clone());
         // Pipes are filled before anything runs, because the guest may write to them, too.
         let piped = self.migration.take_unread(|id| self.channels.is_input_pipe(id));
         self.relay().restore_unread(piped)?;
         let order = if Exec::is_in(Path::new(&self.setup.images_dir)) {
-            self.recalls.prepare(&self.setup, &carried.served).map(|()| ParentOrder::Exec)
+            self.recalls.prepare(&self.setup, &carried).map(|()| ParentOrder::Exec)
         } else {
-            self.adapt_images(&carried.sockets, &carried.callers, &carried.served).map(|()| ParentOrder::Restore)
+            self.adapt_images(&carried).map(|()| ParentOrder::Restore)
         };
         match order {
             Ok(order) => self.parent.send(&order),
@@ -113,20 +114,20 @@ impl Agent {
     }
 
     /// Makes the images refer to the files, sockets and terminals that init has created here.
-    fn adapt_images(&mut self, relayed: &[(u16, u32)], unaccepted: &[(u16, u16)], served: &[Placed]) -> Result<()> {
+    fn adapt_images(&mut self, carried: &Carried) -> Result<()> {
         let images: &Path = &PathBuf::from(&self.setup.images_dir);
         self.reserve_pids(numbers_in(images)?);
         let is_home = self.recalls.is_home();
         self.recalls.memory.provide(images, &mut self.files, is_home, self.setup.network.is_some())?;
-        self.recalls.prepare(&self.setup, served)?;
+        self.recalls.prepare(&self.setup, carried)?;
         self.files.prepare(images)?;
         self.files.open_unnamed(images)?;
         written::accept_growth(images)?;
-        let replaced = sockets::replace(images, relayed)?;
+        let replaced = sockets::replace(images, &carried.sockets)?;
         self.datagrams.settle(&replaced)?;
         self.listeners.settle(&replaced)?;
         self.channels.settle(&replaced)?;
-        self.relay().restore_unaccepted(unaccepted)?;
+        self.relay().restore_unaccepted(&carried.callers)?;
         self.terminal.prepare(&self.setup)
     }
 
@@ -157,7 +158,9 @@ impl Agent {
         if let Err(error) = credits::save(Path::new(&self.setup.images_dir), Path::new(WORKSHOP)) {
             eprintln!("mosix-agent: the guest's CPU clocks will restart in execve(2): {error}");
         }
-        self.recalls.memory.hold(&self.freezer, self.processes.with_root(self.setup.pid))
+        let restored: Vec<i32> = self.processes.with_root(self.setup.pid).collect();
+        self.migration.waiting = WaitingRoom::enter(&self.freezer, &restored).context("cannot hold the process until it has its tracer")?;
+        Ok(())
     }
 
     fn start_relaying(&mut self) -> Result<()> {

@@ -96,7 +96,7 @@ fn dump(
         control.tell(&FromAgent::Step(step))?;
         if goes_on { Ok(()) } else { wait_for_word(control, moment) }
     };
-    criu_dump::dump(setup, freezer, &spec.external, images_dir, skeleton, &mut beside).map(drop)
+    criu_dump::dump(setup, freezer, &spec.external, images_dir, skeleton, None, &mut beside).map(drop)
 }
 
 /// Fails if a write has failed after it was acknowledged: only close(2) on this node can still report that.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosix_files::{Hooks, is_in_execve};
-use mosix_sys::procfs;
+use mosix_sys::{guest_tracer, procfs};
 
 use super::outbound::{Fence, Need};
 use super::pending_output::Probe;
@@ -30,9 +30,7 @@ fn blocks_scan(tid: i32) -> bool {
     is_in_execve(tid) && procfs::status(1).is_ok_and(|init| init.state == 'D')
 }
 
-/// Init does not answer while it waits for CRIU. So neither CRIU may wait, which has no seccomp filter, nor a thread that it wants to stop.
+/// Init does not answer while it stops the guest, or waits for CRIU. So only the guest's own calls may wait, and only while nobody stops its threads.
 fn may_wait(tid: i32) -> bool {
-    tid != 1
-        && procfs::text(tid, "status")
-            .is_ok_and(|status| procfs::field(&status, "Seccomp") != Some("0") && procfs::field(&status, "TracerPid") == Some("0"))
+    procfs::status(tid).is_ok_and(|status| guest_tracer::is_one(status.tracer) && !guest_tracer::is_stopping(status.tracer))
 }

@@ -26,9 +26,8 @@ use super::proxies::sent_signal;
 use crate::channels::ownership;
 use crate::channels::pty;
 use crate::container::{Helper, USERS};
-use crate::migration::detach::Detach;
+use crate::migration::detach;
 use crate::migration::exec::Stopped;
-use crate::recall::supervisor;
 use crate::sys::{self, Fork};
 
 /// Largest packet: a reason in words.
@@ -162,15 +161,14 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
         shell_job: setup.is_shell_job(),
     };
     let deadline = Duration::from_millis(setup.criu_deadline_ms);
-    let (criu, mut detach) = (Criu::at(crate::files::node_files::criu()), Detach::new(setup));
+    let criu = Criu::at(crate::files::node_files::criu());
     let mut on_stage = |stage| match stage {
         Stage::PostRestore => await_commit(setup, link, ends),
         Stage::PreResume => {
-            if let Err(error) = supervisor::before_resume(&ends.pipes) {
+            if let Err(error) = detach::freeze(&setup.freezer) {
                 return Reply::Veto(format!("{error:#}"));
             }
             *resumes = true;
-            detach.begin(setup);
             ownership::hand_over(setup.pid, &setup.images_dir, ends.terminal.as_ref().map(AsFd::as_fd));
             Reply::Continue
         }
@@ -200,7 +198,7 @@ fn bring_to_life(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>, re
     {
         eprintln!("mosix-agent: cannot make the guest a child of init before it runs: {error:#}");
     }
-    detach.finish().context("cannot thaw the restored processes")
+    Ok(())
 }
 
 /// Starts a placed job. After an error its program has not run.
@@ -213,7 +211,7 @@ fn execute(setup: &Setup, link: &Link, ends: &Ends, group: Option<i32>) -> Resul
     if let Reply::Veto(why) = await_commit(setup, link, ends) {
         return Err(anyhow!(why));
     }
-    supervisor::before_resume(&ends.pipes)?;
+    detach::freeze(&setup.freezer)?;
     ownership::hand_over(setup.pid, &setup.images_dir, ends.terminal.as_ref().map(AsFd::as_fd));
     stopped.release()
 }

@@ -183,7 +183,8 @@ fn seen(pid: i32) -> Option<Seen> {
     let stat = Stat::parse(text_of(fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?)).filter(|stat| !stat.has_exited())?;
     let (comm, arguments_at) =
         (bytes_of(stat.name()).into_owned(), [stat.arguments().unwrap_or_default().start, stat.environment().unwrap_or_default().end]);
-    Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, is_stopped: stat.state() == 'T', arguments_at })
+    let is_stopped = stat.state() == 'T' || stat.state() == 't' && mosix_sys::guest_tracer::is_stopped(pid) == Some(true);
+    Some(Seen { comm, ppid: stat.ppid()?, pgid: stat.pgid()?, sid: stat.session()?, is_stopped, arguments_at })
 }
 
 /// Parents before their children, and leaders of groups before their brothers.

@@ -1,4 +1,5 @@
 //! Covers `/proc/PID/stat` of each restored process with a file that has its [times](mosix_attributes::stat_times) from before the move.
+//! `/proc/PID/status` is covered when the guest opens it, by a file that does not show the tracer: some programs would take that for a debugger.
 //!
 //! A child of init serves these files through FUSE. It learns the times from the name by which init looks a file up. The kernel removes each
 //! mount when its process is reaped.
@@ -19,7 +20,9 @@ use fuser::{
 use mosix_attributes::stat_times::{self, Times};
 use mosix_files::Mount;
 use mosix_protocol::agent::Setup;
+use mosix_sys::{guest_tracer, procfs};
 use nix::mount::{MsFlags, mount};
+use nix::sys::statfs::{PROC_SUPER_MAGIC, statfs};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
 
@@ -31,6 +34,9 @@ use crate::workshop;
 const FOREVER: Duration = Duration::from_secs(1 << 30);
 /// Inode number of the first file; 1 is the directory's.
 const FIRST_INODE: u64 = 2;
+/// Inode number of the status of process 0.
+const FIRST_STATUS: u64 = 1 << 32;
+const NONE: Option<&str> = None;
 
 fn directory() -> PathBuf {
     workshop::path("stat")
@@ -50,7 +56,6 @@ pub(crate) fn start(setup: &Setup) -> Result<()> {
 
 /// The guest is restored, and does not run yet.
 pub(crate) fn cover(images_dir: &Path) -> Result<()> {
-    const NONE: Option<&str> = None;
     for (pid, Times { start, cpu: [a, b, c, d] }) in stat_times::stored(images_dir)? {
         let file = directory().join(format!("{pid}-{start}-{a}-{b}-{c}-{d}"));
         match mount(Some(&file), format!("/proc/{pid}/stat").as_str(), NONE, MsFlags::MS_BIND, NONE) {
@@ -60,6 +65,14 @@ pub(crate) fn cover(images_dir: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Does nothing if the process has exited, or there is no server.
+pub(crate) fn cover_status(pid: i32) {
+    let path = format!("/proc/{pid}/status");
+    if statfs(path.as_str()).is_ok_and(|found| found.filesystem_type() == PROC_SUPER_MAGIC) {
+        let _ = mount(Some(&directory().join(pid.to_string())), path.as_str(), NONE, MsFlags::MS_BIND, NONE);
+    }
 }
 
 fn serve(device: OwnedFd) -> Result<()> {
@@ -91,6 +104,9 @@ impl StatFiles {
 impl Filesystem for StatFiles {
     fn lookup(&self, request: &Request, _parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let numbers: Vec<u64> = name.to_string_lossy().split('-').map_while(|number| number.parse().ok()).collect();
+        if let [pid @ ..FIRST_STATUS] = numbers[..] {
+            return reply.entry(&FOREVER, &attributes(INodeNo(FIRST_STATUS + pid)), Generation(0));
+        }
         let (1, &[pid, start, a, b, c, d]) = (request.pid(), &numbers[..]) else { return reply.error(Errno::ENOENT) };
         let files = &mut self.state().files;
         reply.entry(&FOREVER, &attributes(INodeNo(FIRST_INODE + files.len() as u64)), Generation(0));
@@ -126,9 +142,11 @@ impl Filesystem for StatFiles {
         let line = lines.entry(handle.0).or_default();
         if offset == 0 || line.is_empty() {
             let file = files.get(node.0.wrapping_sub(FIRST_INODE) as usize);
-            let Some(new) = file.and_then(|(pid, times)| Some(times.apply(&original(*pid, request).ok()?))) else {
-                return reply.error(Errno::ESRCH);
+            let new = match node.0.checked_sub(FIRST_STATUS) {
+                Some(pid) => original(pid, "status", request).ok().map(without_tracer),
+                None => file.and_then(|(pid, times)| Some(times.apply(&original(*pid, "stat", request).ok()?))),
             };
+            let Some(new) = new else { return reply.error(Errno::ESRCH) };
             *line = new;
         }
         let rest = line.get(offset as usize..).unwrap_or_default();
@@ -151,12 +169,22 @@ impl Filesystem for StatFiles {
 }
 
 /// The kernel's file, read as the requester: it shows addresses only to those who may trace the process.
-fn original(pid: u64, request: &Request) -> io::Result<Vec<u8>> {
+fn original(pid: u64, name: &str, request: &Request) -> io::Result<Vec<u8>> {
     let (uid, gid) = request.uid().zip(request.gid()).ok_or(io::ErrorKind::PermissionDenied)?;
     set_thread_res_uid(None::<Uid>, Uid::ROOT, None::<Uid>)?;
     set_thread_res_gid(None::<Gid>, Gid::from_raw(gid), None::<Gid>)?;
     set_thread_res_uid(None::<Uid>, Uid::from_raw(uid), None::<Uid>)?;
-    fs::read(workshop::plain_proc().join(format!("{pid}/stat")))
+    fs::read(workshop::plain_proc().join(format!("{pid}/{name}")))
+}
+
+/// CRIU reads this file, too, and sees its own tracing.
+fn without_tracer(status: Vec<u8>) -> Vec<u8> {
+    let tracer = procfs::number(&String::from_utf8_lossy(&status), "TracerPid");
+    if !tracer.is_some_and(guest_tracer::is_one) {
+        return status;
+    }
+    let lines = status.split_inclusive(|byte| *byte == b'\n');
+    lines.flat_map(|line| if line.starts_with(b"TracerPid:") { b"TracerPid:\t0\n" } else { line }).copied().collect()
 }
 
 fn attributes(ino: INodeNo) -> FileAttr {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mosix_protocol::agent::FromAgent;
-use mosix_sys::procfs;
+use mosix_sys::{guest_tracer, procfs};
 
 /// The processes that home may take for stopped, each with whether this node has said so.
 #[derive(Default)]
@@ -26,7 +26,8 @@ impl Stops {
 
 /// Also true for a process that is about to stop, as it is just after its restore.
 pub(super) fn is_stopped(pid: i32) -> bool {
-    procfs::status(pid).is_ok_and(|it| matches!(it.state, 'T' | 't') || it.pending >> (libc::SIGSTOP - 1) & 1 == 1)
+    let is_stopped = |state: char| state == 'T' || state == 't' && guest_tracer::is_stopped(pid) != Some(false);
+    procfs::status(pid).is_ok_and(|it| it.pending >> (libc::SIGSTOP - 1) & 1 == 1 || is_stopped(it.state))
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mosix_protocol::local::MoveError;
-use mosix_sys::descriptors::{receive_message, send_message};
-use mosix_sys::{Threads, procfs, sys, visit};
+use mosix_sys::descriptors::{pass, receive_message, send_message};
+use mosix_sys::{Stopped, Threads, procfs, sys, visit};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::net::sockopt::{set_socket_send_buffer_size_force, socket_acceptconn, socket_reuseport};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
@@ -162,9 +162,10 @@ impl Waiting {
             self.connections.push_back(connection);
         }
         let Some(connection) = self.take(call) else { return notifier.run(call) };
-        if let Err(error) = deliver(notifier, call, &connection) {
-            notifier.fail(call, if error.raw_os_error() == Some(libc::EMFILE) { libc::EMFILE } else { libc::ECONNABORTED });
-        }
+        let errno = |error: io::Error| if error.raw_os_error() == Some(libc::EMFILE) { libc::EMFILE } else { libc::ECONNABORTED };
+        let _ = notifier.inject(call, |stopped, pid| {
+            Ok(Some(deliver(stopped, pid, call, &connection).map_or_else(|error| -i64::from(errno(error)), u64::cast_signed)))
+        });
     }
 
     fn receive(&self) -> Option<(SocketAddr, TcpStream)> {
@@ -183,7 +184,8 @@ impl Waiting {
     }
 }
 
-fn deliver(notifier: &Notifier, call: &Held, connection: &TcpStream) -> io::Result<()> {
+/// Returns the new descriptor.
+fn deliver(stopped: &mut Stopped, pid: i32, call: &Held, connection: &TcpStream) -> io::Result<u64> {
     let [_, address, length, flags, ..] = call.arguments;
     let flags = if i64::from(call.number) == libc::SYS_accept4 { flags as i32 } else { 0 };
     connection.set_nonblocking(flags & libc::SOCK_NONBLOCK != 0)?;
@@ -193,7 +195,9 @@ fn deliver(notifier: &Notifier, call: &Held, connection: &TcpStream) -> io::Resu
         sys::write_memory(call.tid, address, &peer[..peer.len().min(u32::from_ne_bytes(room) as usize)])?;
         sys::write_memory(call.tid, length, &(peer.len() as u32).to_ne_bytes())?;
     }
-    notifier.return_descriptor(call, connection.as_fd(), flags & libc::SOCK_CLOEXEC != 0)
+    let fd = pass(stopped, pid, connection.as_fd())?;
+    let on_exec = if flags & libc::SOCK_CLOEXEC == 0 { 0 } else { libc::FD_CLOEXEC as u64 };
+    stopped.call(libc::SYS_fcntl, &[fd, libc::F_SETFD as u64, on_exec]).map_err(io::Error::other)?.map(|_| fd)
 }
 
 /// As `struct sockaddr_in` or `struct sockaddr_in6`.

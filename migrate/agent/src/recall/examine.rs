@@ -11,7 +11,6 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use mosix_eligibility::calls::CLONE3_RECALLS;
-use mosix_eligibility::facts::shares_memory;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_sys::{procfs, sys};
 use nix::sys::statfs::{self, FsType};
@@ -64,7 +63,7 @@ pub(super) fn duplicate(tid: i32, fd: i32) -> io::Result<OwnedFd> {
 
 /// The process of a thread.
 pub(crate) fn process_of(tid: i32) -> Option<i32> {
-    procfs::number(&procfs::text(tid, "status").ok()?, "Tgid")
+    procfs::number(&procfs::leader_text(tid, "status").ok()?, "Tgid")
 }
 
 /// mmap(2) with `MAP_SHARED`. A mapping counts as writable if mprotect(2) could make it so.
@@ -96,12 +95,6 @@ pub(super) fn clone(tid: i32, arguments: u64) -> Option<String> {
     let mut flags = [0; 8];
     sys::read_memory(tid, arguments, &mut flags).ok()?;
     (u64::from_ne_bytes(flags) & CLONE3_RECALLS != 0).then(String::new)
-}
-
-/// ptrace(2) that begins to trace. A traced process can never be recalled, so it goes home before. That is impossible for a process that shares
-/// its parent's memory, such as the tracer of LeakSanitizer.
-pub(super) fn trace(tid: i32) -> Option<String> {
-    (!shares_memory(tid, procfs::status(tid).ok()?.ppid)).then(String::new)
 }
 
 /// The address of a Unix socket.

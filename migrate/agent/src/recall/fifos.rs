@@ -1,7 +1,7 @@
 //! Recalls a guest that waits in open(2) for the other end of a FIFO. On a file server that several nodes share, each node has a pipe of its own
 //! behind the name, so a partner at home would never arrive.
 //!
-//! Nothing reports such a call: fanotify(7) skips FIFOs, and a held open(2) could fail with EINTR. But it has no effect while it waits.
+//! Nothing reports such a call: fanotify(7) skips FIFOs. But it has no effect while it waits.
 
 use std::time::{Duration, Instant};
 
@@ -23,14 +23,14 @@ impl Watch {
         Self { last: Instant::now() }
     }
 
-    /// Parks the waiting threads of the processes `members`, unless it has looked within [`INTERVAL`].
+    /// Suspends the waiting threads of the processes `members`, unless it has looked within [`INTERVAL`].
     pub(super) fn check(&mut self, members: impl FnOnce() -> Vec<i32>) {
         if self.last.elapsed() < INTERVAL {
             return;
         }
         let waits = |tid: &i32| procfs::text(tid, "wchan").is_ok_and(|name| WAITS.iter().any(|known| name.starts_with(known)));
         for tid in members().into_iter().flat_map(|pid| procfs::threads(pid).unwrap_or_default()).filter(waits) {
-            register::hold_open(tid, HeldCall::new("open(2)", "a FIFO", false));
+            register::catch(tid, HeldCall::new("open(2)", "a FIFO", false));
         }
         self.last = Instant::now();
     }

@@ -1,25 +1,32 @@
-//! Answers a guest's questions about paths in `/proc` and `/sys` ([`mosix_attributes::kernel_paths`]). All but the files of [`table`] cause a recall.
+//! Examines the paths in `/proc` and `/sys`, most of which describe the holder instead of home. All but the files of [`table`] cause a recall.
 
 mod table;
 
 use std::collections::VecDeque;
 use std::path::Path;
 
-use mosix_attributes::kernel_paths::{Kind, Question};
 use mosix_attributes::stat_times;
-use mosix_eligibility::calls::filter::LOOKUP_CALLS;
 use mosix_protocol::agent::{HeldCall, Numbers, Stay};
-use mosix_sys::{park, procfs};
+use mosix_sys::{procfs, sys};
 
-use super::direct_stat::{read_path, restarts_held_calls};
-use super::notifier::{Held, Notifier};
-use crate::home_memory::buffers;
+use super::notifier::Held;
 use table::Subject;
 
 /// Maximum number of threads that are remembered as searching for a mount.
 const MAX_SEARCHES: usize = 256;
+/// So much of a path is examined.
+const MAX_PATH_BYTES: usize = 256;
+/// Other paths are not examined.
+const PREFIXES: [&[u8]; 3] = [b"/proc", b"/sys", b"/etc/mtab"];
 
-pub(super) struct Questions {
+/// What a call with a path needs before it runs.
+pub(super) enum Need {
+    Home(HeldCall),
+    /// The `status` of this process must not show its tracer.
+    Status(i32),
+}
+
+pub(super) struct Lookups {
     /// The PIDs that home keeps free for the guest.
     numbers: Numbers,
     /// Threads that are about to search for one of this kernel's own file systems, each with the mount table that it will read.
@@ -28,37 +35,40 @@ pub(super) struct Questions {
     monitor: Option<i32>,
 }
 
-impl Questions {
+impl Lookups {
     pub(super) fn new(numbers: Numbers) -> Self {
         Self { numbers, searches: VecDeque::new(), monitor: None }
     }
 
-    /// Returns false for another call, or the request for a recall.
-    pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held) -> bool {
-        if let Some(path) = direct_lookup(call) {
-            // A signal can end each held call with EINTR. A process that this may happen to takes the risk only once.
-            let reads = [libc::SYS_open, libc::SYS_openat].contains(&call.number.into());
-            let may_run = self.is_local(call.tid, path, reads) && restarts_held_calls(call.tid);
-            // A filter of the process may kill it for the pause(2) in which it would be parked.
-            return (may_run || park::own_filters(call.tid) > 0).then(|| notifier.run(call)).is_some();
-        }
-        let Some(question) = Question::of(call.number, call.arguments).filter(|question| question.kind != Kind::Recall) else {
-            return false;
+    /// `None`: the call has no path, or may run at once.
+    pub(super) fn examine(&mut self, call: &Held) -> Option<Need> {
+        let (argument, reads) = match i64::from(call.number) {
+            libc::SYS_open | libc::SYS_chdir => (0, true),
+            libc::SYS_openat | libc::SYS_openat2 => (1, true),
+            libc::SYS_stat | libc::SYS_lstat | libc::SYS_access | libc::SYS_readlink => (0, false),
+            libc::SYS_newfstatat | libc::SYS_statx | libc::SYS_faccessat | libc::SYS_faccessat2 | libc::SYS_readlinkat => (1, false),
+            _ => return None,
         };
-        if self.is_local(call.tid, question.path, question.kind == Kind::Contents) {
-            notifier.run(call)
-        } else {
-            notifier.succeed(call)
+        let mut bytes = [0; MAX_PATH_BYTES];
+        // With a bad address the call fails as it would at home.
+        let length = sys::read_memory(call.tid, call.arguments[argument], &mut bytes).ok()?;
+        let path = bytes[..length].split(|byte| *byte == 0).next().filter(|path| PREFIXES.iter().any(|prefix| path.starts_with(prefix)))?;
+        let path = String::from_utf8_lossy(path);
+        if !self.is_local(call.tid, &path, reads) {
+            // Many programs examine the machine only while they start.
+            return Some(Need::Home(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) }));
         }
-        true
+        match path.strip_prefix("/proc/")?.strip_suffix("/status").filter(|_| reads)? {
+            "self" => super::examine::process_of(call.tid),
+            number => number.parse().ok(),
+        }
+        .map(Need::Status)
     }
 
-    fn is_local(&mut self, tid: i32, address: u64, reads: bool) -> bool {
-        let path = read_path(tid, address);
-        let is_local = match table::subject(&path, reads) {
-            _ if !path.starts_with('/') => true,
+    fn is_local(&mut self, tid: i32, path: &str, reads: bool) -> bool {
+        let is_local = match table::subject(path, reads) {
             Subject::Local => true,
-            Subject::Process(pid) if reads && self.numbers.contains(pid) && would_remember_start(tid, pid, &path) => false,
+            Subject::Process(pid) if reads && self.numbers.contains(pid) && would_remember_start(tid, pid, path) => false,
             // The agent's own processes and the proxies have no filter.
             Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
             Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
@@ -69,7 +79,7 @@ impl Questions {
             }
             Subject::Home => self.searches.iter().any(|(other, table)| *other == tid && *table == path),
         };
-        self.follow_search(tid, &path);
+        self.follow_search(tid, path);
         is_local
     }
 
@@ -86,19 +96,6 @@ impl Questions {
         }
         self.searches.truncate(MAX_SEARCHES);
     }
-}
-
-/// Go and static programs ask no questions, so the filter holds their lookups. Returns the address of the path.
-fn direct_lookup(call: &Held) -> Option<u64> {
-    let number = call.number.into();
-    let has_directory = ![libc::SYS_open, libc::SYS_readlink, libc::SYS_access].contains(&number);
-    (LOOKUP_CALLS.contains(&number) && !buffers::touches_values(call.tid, number, &call.arguments))
-        .then_some(call.arguments[usize::from(has_directory)])
-}
-
-/// Whether stat(2) of this path may run on the holder.
-pub(super) fn has_status_here(path: &str) -> bool {
-    !path.starts_with('/') || table::subject(path, false) == Subject::Local
 }
 
 /// See [`stat_times`].
@@ -118,10 +115,4 @@ fn reads_start_times(tid: i32) -> bool {
 
 fn has_selinux() -> bool {
     std::fs::read_to_string("/proc/filesystems").is_ok_and(|names| names.contains("selinuxfs"))
-}
-
-pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    let path = read_path(call.tid, direct_lookup(call).or_else(|| Some(Question::of(call.number, call.arguments)?.path))?);
-    // Many programs examine the machine only while they start.
-    Some(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) })
 }

@@ -3,26 +3,25 @@
 //! ```text
 //! guest's thread      supervisor or file server          init                       shim and home
 //! system call  ---->  holds it, decides    (examine)
-//! pause(2)     <----  parks the thread     (register) -> Recall  ---------------->  move the guest home
+//! stands still <----  suspends the thread  (register) -> Recall  ---------------->  move the guest home
 //!                                                        edits the images  <-----   Dump
-//! fails with an error  <-------------------------------  or unparks it  <--------   Stays
+//! fails with an error  <-------------------------------  or ends the call  <------   Stays
 //! ```
 //!
-//! [`supervisor`] gets the calls that the seccomp filter holds (`mosix_eligibility::calls`), [`special`] those that open a FIFO or device in a served
-//! directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
-//! prepare calls that then run here. A guest that is at home is never recalled;
+//! [`supervisor`] traces the guest, and gets the calls that its seccomp filter holds ([`program`]). [`special`] gets those that open a FIFO or device in
+//! a served directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
+//! prepare calls that then run here, and [`status`] corrects results. A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
-//! A held call is cancelled before it takes effect, and the call and the signal mask are written back into the images. The rest of the group runs
+//! A held call is cancelled before it takes effect, and the copy makes it again ([`departure`]). The rest of the group runs
 //! until the freeze. If the group has lost its first process, an orphan of that session replaces it; an orphan of another session, or a caller
 //! whose group contains a process that cannot move, moves with only its descendants. The filter is removed at the next move.
 
 pub(crate) mod anchors;
 mod backlog;
-mod direct_stat;
+pub(crate) mod departure;
 pub(crate) mod examine;
 mod fifos;
-mod handover;
 mod kernel_files;
 pub(crate) mod kills;
 mod listening;
@@ -31,31 +30,30 @@ mod node_sockets;
 pub(crate) mod notifier;
 mod polled_ring;
 mod positions;
+pub(crate) mod program;
 pub(crate) mod register;
-mod relocation;
 mod served_pipes;
 pub(crate) mod special;
 mod starts;
+mod status;
 pub(crate) mod supervisor;
 mod terms;
+mod tracing;
 pub(crate) mod training;
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{PipeReader, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use mosix_attributes::file_identity::direct;
-use mosix_attributes::file_identity::started::Patcher;
-use mosix_criu::images::supervised;
-use mosix_eligibility::calls::filter;
-use mosix_protocol::agent::{HeldCall, Placed, Setup, Site, Trees};
-use mosix_sys::park;
+use mosix_protocol::agent::{Carried, HeldCall, Setup, Site, Trees};
+use mosix_sys::guest_tracer::{RECORD, Request};
+use mosix_sys::seccomp;
 
-use crate::files::Replacements;
 use crate::home_memory::HomeMemory;
 use backlog::Backlog;
 use supervisor::Helpers;
@@ -69,8 +67,6 @@ pub(crate) struct Surroundings {
     pub(crate) site: Option<Site>,
     /// This node's network namespace.
     pub(crate) network: File,
-    /// Each supervisor inherits it, with the libraries that it has decoded.
-    pub(crate) patcher: Patcher,
 }
 
 impl Surroundings {
@@ -80,23 +76,24 @@ impl Surroundings {
 }
 
 /// Where the guest's files are.
+#[derive(Default)]
 pub(crate) struct FileLayout {
-    /// Files have other device numbers than at home.
-    is_root_served: bool,
+    /// The guest is away, and home serves its root directory. Its paths in `/proc` and `/sys` are then examined.
+    checks_paths: bool,
     /// Home does not serve all directories.
     has_direct: bool,
-    /// The served pipes, each with its access mode. They look like regular files to the kernel, and to a program that is not patched.
+    /// The served pipes, each with its access mode. They look like regular files to the kernel.
     pipes: Vec<(u16, i32)>,
     /// The served files whose position others can change, each with its access mode.
     shared: Vec<(u16, i32)>,
 }
 
 impl FileLayout {
-    pub(crate) fn of(setup: &Setup, trees: &Trees) -> Self {
+    pub(crate) fn of(setup: &Setup, trees: &Trees, is_home: bool) -> Self {
         let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
         let shared = setup.served.iter().filter(|file| !file.stream && !file.cached).map(|file| (file.id, file.access)).collect();
         Self {
-            is_root_served,
+            checks_paths: is_root_served && !is_home,
             pipes: setup.served.iter().filter(|file| file.stream).map(|file| (file.id, file.access)).collect(),
             has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served),
             shared,
@@ -108,7 +105,7 @@ impl FileLayout {
 #[derive(Default)]
 pub(crate) struct Recalls {
     is_home: bool,
-    /// Readable when a thread was parked. `None`: the guest has no supervisor.
+    /// Readable when a thread was suspended. `None`: the guest has no supervisor.
     bell: Option<File>,
     /// Home has been asked, and has not refused yet.
     is_asked: bool,
@@ -117,32 +114,28 @@ pub(crate) struct Recalls {
     backlog: Backlog,
     /// Number of recalls that home has found overdue.
     overdue: u32,
-    /// Until the images are complete.
-    program: Option<supervisor::PendingProgram>,
-    kills: Option<kills::Requests>,
+    /// Open until the supervisor has started.
+    starting: Option<PipeReader>,
+    files: FileLayout,
+    /// The processes that the tracer is to get. It leaves placeholders to the shim.
+    arriving: Vec<i32>,
+    kills: Option<Rc<kills::Requests>>,
     /// Set for a guest that is away, and uses directories that home does not serve.
     fifos: Option<fifos::Watch>,
-    /// The guest's programs ask before they read in `/proc`.
-    pub(crate) checks_paths: bool,
     /// Its accesses go to the supervisor, too.
     pub(crate) memory: HomeMemory,
 }
 
 impl Recalls {
-    /// Starts the supervisor if the guest needs one. The caller must have one thread. Also returns the socket by which the filter is installed.
-    pub(crate) fn start(
-        setup: &Setup,
-        surroundings: &mut Surroundings,
-        files: FileLayout,
-        memory_link: Option<UnixStream>,
-    ) -> Result<(Self, Replacements)> {
+    /// Starts the supervisor if the guest needs one. The caller must have one thread.
+    pub(crate) fn start(setup: &Setup, surroundings: &Surroundings, files: FileLayout, memory_link: Option<UnixStream>) -> Result<Self> {
         let is_home = surroundings.is_home();
         // The way home must stay open. A filter that CRIU inherits from the shim can fail the restore, so signals alone do not justify another.
-        let is_harmless = |site: &Site| site.wants_filter && park::own_filters("self") == 0;
-        let Some(site) = surroundings.site.filter(|site| !is_home || setup.network.is_some() || is_harmless(site)) else {
-            return Ok((Self { is_home, ..Self::default() }, Vec::new()));
-        };
-        if park::own_filters("self") > 0 {
+        let is_harmless = |site: &Site| site.wants_filter && seccomp::own_filters("self") == 0;
+        if !surroundings.site.is_some_and(|site| !is_home || setup.network.is_some() || is_harmless(&site)) {
+            return Ok(Self { is_home, ..Self::default() });
+        }
+        if seccomp::own_filters("self") > 0 {
             bail!(
                 "mosix-shim runs under a seccomp filter, so it could not move a guest to another node: remove the filter from its service"
             );
@@ -150,23 +143,17 @@ impl Recalls {
         let fifos = (!is_home && files.has_direct).then(fifos::Watch::new);
         let bell = register::create().context("cannot create the register of held calls")?;
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
-        let (kills, forwarder) = kills::pair(setup.ppid).context("cannot create a socket to the supervisor of system calls")?;
+        let (kills, forwarder) = kills::pair().context("cannot create a socket to the supervisor of system calls")?;
         let (memory, server) = memory_link.filter(|_| !is_home).map(HomeMemory::with_server).transpose()?.unzip();
-        let (socket, program) = supervisor::start(setup, site, surroundings, Helpers { waiting, kills: forwarder, memory: server }, files)
+        let starting = supervisor::start(setup, surroundings, Helpers { waiting, kills: forwarder, memory: server }, files.checks_paths)
             .context("cannot start the supervisor of system calls")?;
-        Ok((
-            Self {
-                is_home,
-                bell: Some(bell),
-                backlog,
-                program: Some(program),
-                fifos,
-                kills: Some(kills),
-                memory: memory.unwrap_or_default(),
-                ..Self::default()
-            },
-            vec![socket],
-        ))
+        let (bell, kills, memory) = (Some(bell), Some(Rc::new(kills)), memory.unwrap_or_default());
+        Ok(Self { is_home, starting: Some(starting), bell, backlog, files, fifos, kills, memory, ..Self::default() })
+    }
+
+    /// Whether the guest is recalled before it reads home's files in `/proc`.
+    pub(crate) fn checks_paths(&self) -> bool {
+        self.files.checks_paths
     }
 
     pub(crate) fn is_home(&self) -> bool {
@@ -178,40 +165,51 @@ impl Recalls {
     }
 
     /// The held calls that send signals.
-    pub(crate) fn kills(&self) -> Option<&kills::Requests> {
-        self.kills.as_ref()
+    pub(crate) fn kills(&self) -> Option<Rc<kills::Requests>> {
+        self.kills.clone()
     }
 
-    /// The images are complete, and CRIU has not begun: gives it the filter's program.
-    pub(crate) fn prepare(&mut self, setup: &Setup, placed: &[Placed]) -> Result<()> {
-        let images = Path::new(&setup.images_dir);
-        self.checks_paths = self.program.as_ref().is_some_and(|program| program.checks_paths(images));
-        let terms = terms::publish(images)?;
+    /// Readable when there is such a call.
+    pub(crate) fn kill_interest(&self) -> Option<BorrowedFd<'_>> {
+        self.kills.as_deref().map(kills::Requests::as_fd)
+    }
+
+    /// The images are complete, and CRIU has not begun: adds the filter.
+    pub(crate) fn prepare(&mut self, setup: &Setup, carried: &Carried) -> Result<()> {
+        let terms = terms::publish(Path::new(&setup.images_dir))?;
         terms.terminals.map_or(Ok(()), crate::channels::devpts::remount)?;
         let checks_code = terms.withheld.instructions != 0 && !self.is_home;
-        ensure!(self.checks_paths || !checks_code, "a baseline needs the defaults of moving.cpu_clocks and files.home_trees");
-        let Some(mut program) = self.program.take() else {
+        ensure!(self.checks_paths() || !checks_code, "a baseline needs the default of files.home_trees");
+        let Some(mut starting) = self.starting.take() else {
             ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs a seccomp filter on this node");
             return Ok(());
         };
-        let code = direct::code_in(images).context("cannot read the addresses of direct stat calls")?;
-        program.checks_code = checks_code;
-        program.send(setup, &crate::migration::arriving(setup.pid, &setup.images_dir)?, &code, placed, &self.memory)
+        starting.read_to_end(&mut Vec::new())?;
+        let (pids, Self { is_home, files, memory, .. }) = (crate::migration::arriving(setup.pid, &setup.images_dir)?, &*self);
+        program::add_to_images(
+            setup,
+            program::Needs { is_home: *is_home, files, pids: &pids, placed: &carried.served, memory, checks_code },
+        )?;
+        self.arriving = pids.into_iter().filter(|pid| !carried.placeholders.contains(pid)).collect();
+        Ok(())
     }
 
-    /// The guest is restored, and does not run yet: checks that it has its filter, and takes its [`backlog`].
+    /// The guest is restored, and does not run yet: takes its [`backlog`].
     pub(crate) fn arrive(&mut self, setup: &Setup) -> Result<()> {
-        if self.bell.is_some() && !mosix_sys::procfs::status(setup.pid)?.seccomp {
-            bail!("CRIU has not installed the seccomp filter");
-        }
         self.backlog.restore(Path::new(&setup.images_dir)).context("cannot restore the connections that wait to be accepted")
     }
 
-    /// A dump is about to begin: parked processes among `members` accept their [`backlog`]. If a recall is overdue all do: they may be waiting
+    /// The guest is frozen, and its restorer has detached: gives it to its tracer.
+    pub(crate) fn trace(&mut self, setup: &Setup) -> Result<()> {
+        let request = Request::Seize { processes: std::mem::take(&mut self.arriving), record: Path::new(&setup.images_dir).join(RECORD) };
+        departure::connect()?.map_or(Ok(()), |tracer| tracer.ask(&request).map(drop).context("cannot trace the restored process"))
+    }
+
+    /// A dump is about to begin: recalled processes among `members` accept their [`backlog`]. If a recall is overdue all do: they may be waiting
     /// for the process that needs it.
     pub(crate) fn accept_backlog(&mut self, members: &[i32]) {
-        let parked = || register::all().into_values().filter_map(|entry| entry.call.caller).collect();
-        let pids: Vec<i32> = if self.is_overdue() { members.to_vec() } else { parked() };
+        let recalled = || register::all().into_values().filter_map(|entry| entry.call.caller).collect();
+        let pids: Vec<i32> = if self.is_overdue() { members.to_vec() } else { recalled() };
         pids.into_iter().for_each(|pid| self.backlog.accept(pid, members));
     }
 
@@ -235,7 +233,7 @@ impl Recalls {
         }
     }
 
-    /// Call this from time to time, too: parks the threads of `members` that wait for the other end of a FIFO.
+    /// Call this from time to time, too: suspends the threads of `members` that wait for the other end of a FIFO.
     pub(crate) fn check_fifos(&mut self, members: impl FnOnce() -> Vec<i32>) {
         if let Some(fifos) = &mut self.fifos {
             fifos.check(members);
@@ -265,38 +263,27 @@ impl Recalls {
     }
 
     /// These processes have left by themselves, with their calls.
-    pub(crate) fn have_left(&self, pids: &[i32]) {
+    pub(crate) fn have_left(&self, pids: &[i32]) -> Result<()> {
         for (tid, _) in register::all().iter().filter(|(_, entry)| entry.call.caller.is_some_and(|pid| pids.contains(&pid))) {
             register::remove(*tid);
         }
+        departure::connect()?.map_or(Ok(()), |tracer| Ok(tracer.ask(&Request::Forget(pids.to_vec())).map(drop)?))
     }
 
-    /// The guest cannot go home: all held calls fail. A thread that cannot be stopped at present remains parked, and home is asked again.
-    pub(crate) fn fail(&mut self) {
+    /// The guest cannot go home: all held calls fail.
+    pub(crate) fn fail(&mut self) -> Result<()> {
         self.is_asked = false;
+        let Some(tracer) = departure::connect()? else { return Ok(()) };
         for (tid, entry) in register::all() {
-            // First, because the thread may be parked for its next call before `park::fail` has returned.
+            // First, because the thread may be suspended in its next call before the tracer has replied.
             register::remove(tid);
-            if let Err(error) = park::fail(tid, entry.parked(), entry.errno, STOP_LIMIT)
-                && Path::new(&format!("/proc/{tid}")).exists()
-            {
-                eprintln!("mosix-agent: a held call cannot be ended: {error}");
-                register::write(tid, &entry).unwrap_or_else(|error| eprintln!("mosix-agent: thread {tid} stays parked: {error}"));
-            }
+            tracer.ask(&Request::Fail(tid, entry.errno)).context("cannot end a held call")?;
         }
+        Ok(())
     }
 }
 
-/// Whether a thread of the guest is parked.
+/// Whether a thread of the guest waits to go home.
 pub(crate) fn is_wanted() -> bool {
     !register::all().is_empty()
-}
-
-/// Makes complete images those of a guest without a supervisor, whose parked threads repeat their calls.
-pub(crate) fn release(images_dir: &str) -> Result<()> {
-    if !Path::new(park::REGISTER).exists() {
-        return Ok(());
-    }
-    let parked = register::all().into_iter().map(|(tid, entry)| (tid, entry.parked())).collect();
-    Ok(supervised::release(Path::new(images_dir), filter::is_ours, &parked)?)
 }

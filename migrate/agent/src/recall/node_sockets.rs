@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result, ensure};
+use mosix_sys::descriptors;
 use mosix_sys::sys::{set_socket_option, socket_option};
 use nix::sys::socket::sockopt::{Linger, ReceiveTimeout, SendTimeout};
 use nix::sys::socket::{getsockopt, setsockopt};
@@ -44,22 +45,35 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) {
         addresses.into_iter().filter(|(address, length)| !sends || examine::datagram(call.tid, *address, *length, true).is_some());
     let name = foreign
         .find_map(|(address, length)| examine::socket_name(call.tid, address, length).filter(|name| matches!(name, Name::Abstract(_))));
-    if let Some(name) = name
-        && let Err(error) = replace_unix(notifier, call, fd as i32)
-    {
+    let Some(name) = name else { return notifier.run(call) };
+    if let Err(error) = for_unix(call, fd as i32).and_then(|new| replace(notifier, call, new)) {
         eprintln!("mosix-agent: cannot reach the socket {name} of this node: {error:#}");
-        return notifier.fail(call, libc::EIO);
+        notifier.fail(call, libc::EIO);
     }
-    notifier.run(call);
 }
 
 /// Answers a bind(2) or listen(2) for an address behind the packet filter.
 pub(super) fn answer_filtered(notifier: &Notifier, call: &Held) {
-    if let Err(error) = replace_inet(notifier, call, call.arguments[0] as i32) {
+    if let Err(error) = for_inet(call, call.arguments[0] as i32).and_then(|new| replace(notifier, call, new)) {
         eprintln!("mosix-agent: cannot put a socket of process {} behind the packet filter: {error:#}", call.tid);
-        return notifier.fail(call, libc::EIO);
+        notifier.fail(call, libc::EIO);
     }
-    notifier.run(call);
+}
+
+/// Lets the call run, or puts a `new` socket in the place of its own and has it made again.
+fn replace(notifier: &Notifier, call: &Held, new: Option<OwnedFd>) -> Result<()> {
+    let Some(new) = new else {
+        notifier.run(call);
+        return Ok(());
+    };
+    let fd = call.arguments[0];
+    let flags = examine::flags(call.tid, fd as i32).context("the socket has been closed")? & libc::O_CLOEXEC;
+    Ok(notifier.inject(call, |stopped, pid| {
+        let Ok(passed) = descriptors::pass(stopped, pid, new.as_fd()) else { return Ok(Some(-i64::from(libc::EIO))) };
+        let replaced = stopped.call(libc::SYS_dup3, &[passed, fd, flags as u64])?;
+        let _ = stopped.call(libc::SYS_close, &[passed])?;
+        Ok(replaced.err().map(|_| -i64::from(libc::EIO)))
+    })?)
 }
 
 /// Whether a socket belongs to another network namespace than the calling thread.
@@ -68,28 +82,28 @@ pub(super) fn is_foreign(socket: &OwnedFd) -> bool {
     !socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None).is_ok_and(|own| namespace(&own) == namespace(socket))
 }
 
-fn replace_inet(notifier: &Notifier, call: &Held, fd: i32) -> Result<()> {
+fn for_inet(call: &Held, fd: i32) -> Result<Option<OwnedFd>> {
     let is_unbound = |old: &OwnedFd| getsockname(old).and_then(SocketAddr::try_from).is_ok_and(|own| own.port() == 0);
-    let Some(old) = examine::duplicate(call.tid, fd).ok().filter(|old| is_unbound(old) && is_foreign(old)) else { return Ok(()) };
+    let Some(old) = examine::duplicate(call.tid, fd).ok().filter(|old| is_unbound(old) && is_foreign(old)) else { return Ok(None) };
     ensure!(socket_option(&old, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX)? == [0; 4], "it is bound to a network device");
-    replace(notifier, call, fd, &old)
+    equal_of_node(call, fd, &old).map(Some)
 }
 
-fn replace_unix(notifier: &Notifier, call: &Held, fd: i32) -> Result<()> {
+fn for_unix(call: &Held, fd: i32) -> Result<Option<OwnedFd>> {
     // The call itself reports a bad descriptor.
-    let Ok(old) = examine::duplicate(call.tid, fd) else { return Ok(()) };
-    if socket_domain(&old) != Ok(AddressFamily::UNIX) {
-        return Ok(());
+    let Ok(old) = examine::duplicate(call.tid, fd) else { return Ok(None) };
+    if socket_domain(&old) != Ok(AddressFamily::UNIX) || !is_foreign(&old) {
+        return Ok(None);
     }
-    // One that has a name or a peer has been replaced before, or cannot be.
+    // One that has a name or a peer cannot be replaced.
     let own = SocketAddrUnix::try_from(getsockname(&old)?)?;
     if own.path_bytes().or(own.abstract_name()).is_some_and(|name| !name.is_empty()) || getpeername(&old).is_ok() {
-        return Ok(());
+        return Ok(None);
     }
-    replace(notifier, call, fd, &old)
+    equal_of_node(call, fd, &old).map(Some)
 }
 
-fn replace(notifier: &Notifier, call: &Held, fd: i32, old: &OwnedFd) -> Result<()> {
+fn equal_of_node(call: &Held, fd: i32, old: &OwnedFd) -> Result<OwnedFd> {
     let flags = examine::flags(call.tid, fd).context("the socket has been closed")?;
     let blocking = if flags & libc::O_NONBLOCK == 0 { SocketFlags::empty() } else { SocketFlags::NONBLOCK };
     let new = socket_with(socket_domain(old)?, socket_type(old)?, blocking | SocketFlags::CLOEXEC, socket_protocol(old)?)?;
@@ -110,5 +124,5 @@ fn replace(notifier: &Notifier, call: &Held, fd: i32, old: &OwnedFd) -> Result<(
     setsockopt(&new, Linger, &getsockopt(old, Linger)?)?;
     setsockopt(&new, ReceiveTimeout, &getsockopt(old, ReceiveTimeout)?)?;
     setsockopt(&new, SendTimeout, &getsockopt(old, SendTimeout)?)?;
-    Ok(notifier.replace(call, fd, new.as_fd(), flags & libc::O_CLOEXEC != 0)?)
+    Ok(new)
 }

@@ -1,79 +1,81 @@
-//! The listener of a seccomp filter with user notification: see seccomp_unotify(2).
+//! How the supervisor's other threads reach the [tracer's thread](super::tracing), which alone can let a held call go on.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::time::Duration;
 
-use nix::errno::Errno;
+use mosix_shm::guest::Registers;
+use mosix_sys::{Stopped, Threads, VisitError, visit_blocked};
+use mosix_tracer::{Answer, Restart, Tracer};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 
-nix::ioctl_readwrite!(receive, b'!', 0, libc::seccomp_notif);
-nix::ioctl_readwrite!(send, b'!', 1, libc::seccomp_notif_resp);
-nix::ioctl_write_ptr!(add_descriptor, b'!', 3, libc::seccomp_notif_addfd);
-nix::ioctl_write_int!(set_flags, b'!', 4);
+use super::{STOP_LIMIT, examine};
 
-/// `SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP`.
-const SYNC_WAKE_UP: u64 = 1;
-
-/// Makes the kernel repeat a call when its thread has handled a stop or a signal. Without one pending, the thread would see this number.
-pub(crate) const ERESTARTNOINTR: i32 = 513;
+/// Time limit for stopping a thread in a page fault. It may have left the fault, and wait for the caller in a held call.
+const FAULT_LIMIT: Duration = Duration::from_secs(1);
 
 /// A call that waits for its answer. Only SIGKILL interrupts it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Held {
-    id: u64,
+    /// Tells it from the other calls of its thread.
+    pub(super) id: u64,
     pub(crate) tid: i32,
-    pub(super) arch: u32,
     pub(crate) number: u32,
     pub(crate) arguments: [u64; 6],
-    /// The instruction pointer.
-    pub(super) address: u64,
 }
 
-pub(crate) struct Notifier(pub(super) OwnedFd);
+/// A change of a thread.
+type Change = Box<dyn FnOnce(&mut Tracer) -> io::Result<()> + Send>;
+
+pub(super) enum Job {
+    /// Has no effect if the call has had its answer.
+    Answer(Held, Answer),
+    /// The sender is dropped when it is made.
+    Change(Change, SyncSender<()>),
+    /// Stops one thread for the emulation of an access, and sends its registers.
+    Stop(i32, SyncSender<Option<Registers>>),
+    /// Ends that stop.
+    Resume(Option<Box<Registers>>),
+}
+
+pub(crate) struct Notifier {
+    jobs: Sender<Job>,
+    bell: EventFd,
+}
 
 impl Notifier {
-    /// Installs a program on the calling thread and all its future children. Patch 0024 of CRIU does the same.
-    pub(super) fn install(program: &[u8]) -> io::Result<Self> {
-        let flags =
-            libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
-        let len = u16::try_from(program.len() / size_of::<libc::sock_filter>()).map_err(io::Error::other)?;
-        let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
-        // SAFETY: the kernel only reads `program` and the `len` instructions to which it points.
-        let fd = Errno::result(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) })?;
-        // SAFETY: the kernel has just made this descriptor, and nobody else has it.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    pub(super) fn new() -> io::Result<(Self, Receiver<Job>)> {
+        let (jobs, queued) = channel();
+        Ok((Self { jobs, bell: EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)? }, queued))
     }
 
-    /// Makes the calling thread, which reads the calls, run at once on the CPU that a held thread leaves. A signal interrupts a call only until
-    /// it is read.
-    pub(super) fn read_promptly(&self) {
-        // SAFETY: the argument is a number, and no memory is involved.
-        let _ = unsafe { set_flags(self.0.as_raw_fd(), SYNC_WAKE_UP) };
-        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
+    /// Readable when a job has been queued since [`Self::silence`].
+    pub(super) fn bell(&self) -> BorrowedFd<'_> {
+        self.bell.as_fd()
     }
 
-    /// Waits for the next call. `None`: its thread was interrupted meanwhile, or no process has the filter any more.
-    pub(super) fn next(&self) -> io::Result<Option<Held>> {
-        // SAFETY: the structure is all integers, and the kernel wants it zeroed.
-        let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
-        // SAFETY: the kernel writes one structure, which lives through the call.
-        match unsafe { receive(self.0.as_raw_fd(), &raw mut call) } {
-            Ok(_) => {
-                let libc::seccomp_data { nr, arch, args, instruction_pointer: address } = call.data;
-                Ok(Some(Held { id: call.id, tid: call.pid.cast_signed(), arch, number: nr.cast_unsigned(), arguments: args, address }))
-            }
-            Err(Errno::ENOENT | Errno::EINTR) => Ok(None),
-            Err(errno) => Err(errno.into()),
-        }
+    pub(super) fn silence(&self) {
+        let _ = self.bell.read();
+    }
+
+    /// The supervisor exits with the tracer's thread.
+    fn send(&self, job: Job) {
+        let _ = (self.jobs.send(job), self.bell.write(1));
+    }
+
+    pub(crate) fn answer(&self, call: &Held, answer: Answer) {
+        self.send(Job::Answer(*call, answer));
     }
 
     /// Lets the call run.
     pub(super) fn run(&self, call: &Held) {
-        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 });
+        self.answer(call, Answer::Continue);
     }
 
     /// Lets the call fail without running.
     pub(crate) fn fail(&self, call: &Held, errno: i32) {
-        self.answer(libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
+        self.return_value(call, -i64::from(errno));
     }
 
     /// Lets the call return 0 without running.
@@ -82,39 +84,62 @@ impl Notifier {
     }
 
     /// The same with another value.
-    pub(super) fn return_value(&self, call: &Held, val: i64) {
-        self.answer(libc::seccomp_notif_resp { id: call.id, val, error: 0, flags: 0 });
+    pub(super) fn return_value(&self, call: &Held, value: i64) {
+        self.answer(call, Answer::Return(value));
     }
 
-    fn answer(&self, mut answer: libc::seccomp_notif_resp) {
-        // SAFETY: the kernel reads one structure, which lives through the call. It fails only if the thread was killed.
-        let _ = unsafe { send(self.0.as_raw_fd(), &raw mut answer) };
+    /// Has the thread make the call again, after any stop or signal that is pending.
+    pub(super) fn repeat(&self, call: &Held) {
+        self.answer(call, Answer::Interrupt(Restart::Always));
     }
 
-    /// Puts `file` in the place of the caller's descriptor `number`, as dup3(2) does.
-    pub(super) fn replace(&self, call: &Held, number: i32, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
-        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, number), file, close_on_exec).map(drop)
+    /// Returns when the change is made.
+    fn change(&self, change: impl FnOnce(&mut Tracer) -> io::Result<()> + Send + 'static) {
+        let (done, is_done) = sync_channel(0);
+        self.send(Job::Change(Box::new(change), done));
+        let _ = is_done.recv();
     }
 
-    /// Lets the call return a new descriptor of `file` without running. After an error it still needs an answer.
-    pub(super) fn return_descriptor(&self, call: &Held, file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<()> {
-        self.add(call, (libc::SECCOMP_ADDFD_FLAG_SEND as u32, 0), file, close_on_exec).map(drop)
+    /// Lets the call of a suspended thread fail.
+    pub(super) fn end_suspension(&self, tid: i32, errno: i32) {
+        self.change(move |tracer| tracer.fail(tid, errno));
     }
 
-    /// Gives the caller a new descriptor of `file`, and returns its number. The call stays held.
-    pub(crate) fn add_descriptor(&self, call: &Held, file: BorrowedFd<'_>) -> io::Result<i32> {
-        self.add(call, (0, 0), file, true)
+    /// Has the thread run other calls first. `work` gets its process, and returns the result of the held call, or `None` if that is to be made again.
+    /// After an error the call fails with `EIO`.
+    pub(crate) fn inject(
+        &self,
+        call: &Held,
+        work: impl FnOnce(&mut Stopped, i32) -> Result<Option<i64>, VisitError> + Send,
+    ) -> Result<(), VisitError> {
+        let (tid, suspend) = (call.tid, || self.answer(call, Answer::Suspend));
+        let visited = visit_blocked(tid, Threads::One, STOP_LIMIT, suspend, |stopped| {
+            let result = work(stopped, examine::process_of(tid).unwrap_or(tid))?;
+            // Within the visit, so that no dump sees the work without its result.
+            self.change(move |tracer| match result {
+                Some(value) => tracer.complete(tid, value),
+                None => tracer.repeat(tid),
+            });
+            Ok(())
+        });
+        visited.inspect_err(|_| {
+            self.fail(call, libc::EIO);
+            self.end_suspension(tid, libc::EIO);
+        })
     }
 
-    fn add(&self, call: &Held, (flags, number): (u32, i32), file: BorrowedFd<'_>, close_on_exec: bool) -> io::Result<i32> {
-        let request = libc::seccomp_notif_addfd {
-            id: call.id,
-            flags,
-            srcfd: file.as_raw_fd().cast_unsigned(),
-            newfd: number.cast_unsigned(),
-            newfd_flags: if close_on_exec { libc::O_CLOEXEC as u32 } else { 0 },
-        };
-        // SAFETY: the kernel reads one structure, which lives through the call.
-        Ok(unsafe { add_descriptor(self.0.as_raw_fd(), &raw const request) }?)
+    /// See [`mosix_shm::guest::Surroundings::stop`]. Only one thread may call this.
+    pub(crate) fn stop(&self, tid: i32) -> Option<Registers> {
+        let (sender, stopped) = sync_channel(1);
+        self.send(Job::Stop(tid, sender));
+        let registers = stopped.recv_timeout(FAULT_LIMIT).ok().flatten();
+        if registers.is_none() {
+            self.resume(None);
+        }
+        registers
+    }
+
+    pub(crate) fn resume(&self, registers: Option<Registers>) {
+        self.send(Job::Resume(registers.map(Box::new)));
     }
 }

@@ -6,8 +6,7 @@ use mosix_eligibility::io_uring::{POLLED_ENTRIES, lacks_polling_thread};
 use mosix_sys::{Threads, visit_blocked};
 
 use super::STOP_LIMIT;
-use super::notifier::{ERESTARTNOINTR, Held, Notifier};
-use super::register;
+use super::notifier::{Held, Notifier};
 
 /// Makes the calling thread submit the entries itself.
 pub(super) fn answer(notifier: &Notifier, call: &Held) {
@@ -22,12 +21,7 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) {
     let submitted = visit_blocked(call.tid, Threads::One, STOP_LIMIT, run, |stopped| {
         stopped.call(libc::SYS_io_uring_enter, &[fd, POLLED_ENTRIES.into()])
     });
-    match submitted {
-        Err(_) if !has_run && register::is_traced_by_us(call.tid) => {
-            std::thread::sleep(register::INTERRUPT_DELAY);
-            notifier.fail(call, ERESTARTNOINTR);
-        }
-        Err(_) if !has_run => notifier.fail(call, libc::EOWNERDEAD),
-        _ => {}
+    if submitted.is_err() && !has_run {
+        notifier.fail(call, libc::EOWNERDEAD);
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! splice(2) and sendfile(2) would report end-of-file. They fail with `EINVAL` instead, on which programs fall back to read(2).
 
-use mosix_eligibility::calls::filter::NATIVE_ARCH;
 use mosix_files::{is_served_pipe, pipe_size, unread_bytes};
 use mosix_sys::{procfs, sys};
 
@@ -13,7 +12,6 @@ use super::notifier::{Held, Notifier};
 pub(super) fn source_of(call: &Held) -> Option<i32> {
     let [first, second, ..] = call.arguments;
     match i64::from(call.number) {
-        _ if call.arch != NATIVE_ARCH => None,
         libc::SYS_splice => Some(first as i32),
         libc::SYS_sendfile => Some(second as i32),
         libc::SYS_ioctl if second as u32 == libc::FIONREAD as u32 => Some(first as i32),

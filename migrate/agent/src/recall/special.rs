@@ -9,9 +9,9 @@ use mosix_eligibility::calls;
 use mosix_files::Hooks;
 use mosix_files::trees::{PrivilegedStart, SpecialKind, SpecialLookup};
 use mosix_protocol::agent::HeldCall;
-use mosix_sys::procfs;
+use mosix_sys::{guest_tracer, procfs};
 
-use super::register::{self, Ending};
+use super::register;
 
 /// A thread that has sent its request may still be runnable, and shows its call only when it sleeps.
 const SLEEP_LIMIT: Duration = Duration::from_secs(60);
@@ -39,16 +39,14 @@ fn in_thread<T: Send + 'static>(answer: fn(T), fail: fn(T, i32)) -> Arc<dyn Fn(T
 
 fn recall_start(start: PrivilegedStart) {
     let call = HeldCall::new("execve(2)", &start.path.display().to_string(), false);
-    register::hold(start.tid.cast_signed(), call, libc::EIO, |ending| match ending {
-        Ending::Interrupted => start.fail(libc::EINTR),
-        Ending::Failed(errno) => start.fail(errno),
-    });
+    let errno = if register::catch(start.tid.cast_signed(), call) { libc::EINTR } else { libc::EIO };
+    start.fail(errno);
 }
 
 fn answer(lookup: SpecialLookup) {
     let tid = lookup.tid().cast_signed();
-    // The agent's own processes have no filter, but those that CRIU is restoring do.
-    if !register::is_open() || !procfs::status(tid).is_ok_and(|status| status.seccomp) {
+    // The agent's own processes have no tracer, and those that are being restored have another.
+    if !guest_tracer::traces(tid) {
         return if lookup.is_home_only() { lookup.fail(libc::EACCES) } else { lookup.proceed() };
     }
     let path: PathBuf = lookup.path().components().collect();
@@ -57,11 +55,8 @@ fn answer(lookup: SpecialLookup) {
         return lookup.proceed();
     }
     let call = HeldCall::new(&calls::name(number as u32), &path.display().to_string(), false);
-    register::hold(tid, call, libc::EIO, |ending| match ending {
-        // After another error the kernel might repeat the lookup, and the thread would not stop.
-        Ending::Interrupted | Ending::Failed(libc::EIO) => lookup.fail(libc::EINTR),
-        Ending::Failed(errno) => lookup.fail(errno),
-    });
+    // After another error the kernel might repeat the lookup, and the thread would not stop.
+    lookup.fail(if register::catch(tid, call) { libc::EINTR } else { libc::EIO });
 }
 
 /// Whether the file is covered: the agent mounts its relays on the sockets of home for which they stand.

@@ -1,4 +1,4 @@
-//! The held call with which a new program sets its thread pointer: see [`mosix_attributes::file_identity::started`].
+//! The held call with which a new program sets its thread pointer: see [`mosix_attributes::started`].
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -6,78 +6,53 @@ use std::time::Instant;
 
 use mosix_attributes::command_line::CommandLine;
 use mosix_attributes::cpu;
-use mosix_attributes::file_identity::started::{Patcher, Started};
-use mosix_eligibility::calls::filter::is_program_address;
-use mosix_protocol::agent::{HeldCall, Stay};
+use mosix_attributes::started::Patcher;
+use mosix_protocol::agent::HeldCall;
 
-use super::direct_stat::devices;
 use super::notifier::{Held, Notifier};
-use super::{register, relocation, terms};
+use super::{register, terms};
 use crate::processes::LEAST_PAUSE;
 use crate::workshop::WORKSHOP;
 
-/// glibc's own static program, which Python's `ctypes` runs. It compares no device numbers with home's.
-const LDCONFIG: [&str; 2] = ["ldconfig", "ldconfig.real"];
 /// These call ptrace(2) between vfork(2) and execve(2), when no process can be recalled.
 const DEBUGGERS: [&str; 2] = ["gdb", "gdbserver"];
 
+#[derive(Default)]
 pub(super) struct Starts {
-    patcher: Patcher,
-    /// They are loaded at the first start, when init has saved them.
-    has_credits: bool,
-    relocations: relocation::Attempts,
+    /// It is made at the first start, when init has saved the credits.
+    patcher: Option<Patcher>,
     /// When init was last woken.
     woken: Option<Instant>,
 }
 
 impl Starts {
-    pub(super) fn new(patcher: Patcher) -> Self {
-        Self { patcher, has_credits: false, relocations: relocation::Attempts::default(), woken: None }
-    }
-
     /// Answers the call, or returns it as a recall.
     pub(super) fn answer(&mut self, notifier: &Notifier, call: &Held, is_home: bool) -> Option<HeldCall> {
         let program = std::fs::read_link(format!("/proc/{}/exe", call.tid)).unwrap_or_default();
-        let is_among = |names: &[&str]| names.iter().any(|name| program.ends_with(name));
-        let recall = |stay| Some(HeldCall { stay, ..HeldCall::new("execve(2)", &program.to_string_lossy(), false) });
+        let recall = || Some(HeldCall::new("execve(2)", &program.to_string_lossy(), false));
         // Home would serve a privileged program's files with the permissions of the group's user.
         let needs_home = !is_home
             && (is_privileged(call.tid)
-                || is_among(&DEBUGGERS)
+                || DEBUGGERS.iter().any(|name| program.ends_with(name))
                 || compiles_for_another_cpu(call.tid)
                 || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
         if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
             // After a failure the shim finds out what the program has chosen.
             let _ = cpu::limit(call.tid, allowed);
         }
-        if !std::mem::replace(&mut self.has_credits, true) {
-            self.patcher = std::mem::take(&mut self.patcher).and_credits(Path::new(WORKSHOP));
-        }
-        let is_repeated = self.relocations.take(call.tid);
-        let patcher = &mut self.patcher;
-        let mut has_run = false;
-        let started = if needs_home {
-            patcher.prepare(call.tid, devices())
-        } else {
-            patcher.prepare_all(call.tid, devices(), || {
-                has_run = true;
-                notifier.run(call);
-            })
+        let (patcher, mut has_run) = (self.patcher.get_or_insert_with(|| Patcher::with_credits(Path::new(WORKSHOP))), false);
+        let mut run = || {
+            has_run = true;
+            notifier.run(call);
         };
-        match started {
-            Ok(_) if is_home => {}
-            Ok(_) if needs_home => return recall(Stay::ForAWhile),
-            // The filter misses the `stat` calls of a program that lies among the libraries. After a recall, the next move gives it that
-            // program's addresses.
-            Ok(Started::WithoutLibrary) if !is_program_address(call.address) && !is_among(&LDCONFIG) => {
-                return if !is_repeated && self.relocations.start_again(notifier, call) { None } else { recall(Stay::IfRepeated) };
-            }
+        match patcher.patch(call.tid, if needs_home { None } else { Some(&mut run) }) {
+            _ if needs_home => return recall(),
             // Other errors mean that the process was killed meanwhile.
             Err(error) if error.kind() == ErrorKind::Other => {
                 if !is_home && !has_run {
-                    return recall(Stay::ForAWhile);
+                    return recall();
                 }
-                eprintln!("mosix-agent: cannot patch process {}, so it may see the device numbers of this node: {error}", call.tid);
+                eprintln!("mosix-agent: cannot patch process {}, so its CPU clocks restart: {error}", call.tid);
             }
             _ => {}
         }

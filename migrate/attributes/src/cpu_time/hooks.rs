@@ -42,6 +42,7 @@ impl Hooks {
     }
 
     /// Those of the thunks and the table.
+    #[cfg(test)]
     pub(crate) fn addresses(&self) -> Range<u64> {
         self.area..self.area + (thunks::BYTES + Table::bytes(self.accounts())) as u64
     }

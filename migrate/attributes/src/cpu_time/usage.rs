@@ -105,7 +105,7 @@ fn monotonic_offset_ns(pid: impl std::fmt::Display) -> i64 {
 
 /// Whether a process has seccomp restrictions beyond those of this one, such as a container's.
 pub(crate) fn is_filtered(pid: i32) -> bool {
-    mosix_sys::park::own_filters(pid) != mosix_sys::park::own_filters("self")
+    mosix_sys::seccomp::own_filters(pid) != mosix_sys::seccomp::own_filters("self")
 }
 
 /// The times in a `stat` file.

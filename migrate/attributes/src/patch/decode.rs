@@ -1,6 +1,6 @@
 //! Chooses the instructions of a function that jumps replace. Without I/O.
 
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic, OpAccess, Register};
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, Register};
 use serde::{Deserialize, Serialize};
 
 use super::memory::{JUMP_BYTES, jump};
@@ -29,7 +29,6 @@ impl Site {
 /// `mov eax, NUMBER` and `syscall`.
 pub(super) struct SystemCall {
     pub(super) address: u64,
-    pub(super) number: u32,
     /// The comparison of the result, if it follows directly.
     pub(super) test: Option<Site>,
 }
@@ -57,11 +56,6 @@ impl<'a> Function<'a> {
         (is_movable && one.len() >= JUMP_BYTES).then(|| Site { address: one.ip(), replaced: self.rest(one)[..one.len()].to_vec() })
     }
 
-    /// The address of the first instruction at which these bytes begin.
-    pub(super) fn find(&self, instructions: &[u8]) -> Option<u64> {
-        self.body.iter().find(|one| self.rest(one).starts_with(instructions)).map(Instruction::ip)
-    }
-
     /// The first system call with a constant number.
     pub(super) fn system_call(&self) -> Option<SystemCall> {
         self.system_calls().next()
@@ -74,7 +68,7 @@ impl<'a> Function<'a> {
         let calls = self.body.windows(2).enumerate().filter(move |(_, pair)| loads_number(&pair[0]) && pair[1].code() == Code::Syscall);
         calls.map(move |(index, pair)| {
             let test = self.body.get(index + 2).filter(is_test).and_then(|one| self.site(one));
-            SystemCall { address: pair[0].ip(), number: pair[0].immediate32(), test }
+            SystemCall { address: pair[0].ip(), test }
         })
     }
 
@@ -92,21 +86,6 @@ impl<'a> Function<'a> {
     pub(super) fn vdso_load(&self) -> Option<Site> {
         let loads = self.body.first_chunk::<2>()?;
         loads.iter().all(|one| one.code() == Code::Mov_r64_rm64 && one.op0_register() == Register::RAX).then(|| self.site(&loads[1]))?
-    }
-
-    /// An instruction that every call reaches while `argument` is unchanged. It is the first one only if there is no other.
-    pub(super) fn prologue(&self, argument: Register) -> Option<Site> {
-        let mut factory = InstructionInfoFactory::new();
-        for one in self.body.iter().take_while(|one| one.flow_control() == FlowControl::Next) {
-            if let Some(site) = self.site(one).filter(|site| site.address != self.address) {
-                return Some(site);
-            }
-            let mut used = factory.info(one).used_registers().iter();
-            if used.any(|used| used.register().full_register() == argument && used.access() != OpAccess::Read) {
-                break;
-            }
-        }
-        self.start()
     }
 }
 
@@ -142,14 +121,5 @@ mod tests {
         assert_eq!(offset(&LOADS, |it| it.vdso_load()), Some(7));
         assert_eq!(offset(&[PUSH_RBP, LOADS[0], LOADS[1]], |it| it.vdso_load()), None);
         assert_eq!(offset(&[LOADS[0], &LOADS[1][..3]], |it| it.vdso_load()), None, "cut off");
-    }
-
-    #[test]
-    fn a_prologue_ends_at_a_branch_or_a_change_of_the_argument() {
-        let prologue = |function: &Function<'_>| function.prologue(Register::RDI);
-        assert_eq!(offset(&[LOADS[1], LOADS[0], LOADS[1]], prologue), Some(14), "neither the first nor a relative one");
-        assert_eq!(offset(&[CALL, TEST], prologue), Some(0));
-        let (clear_edi, branch) = ([0x31, 0xff], [0x74, 0x10]);
-        assert_eq!([clear_edi, branch].map(|first| offset(&[&first, LOADS[1]], prologue)), [None; 2]);
     }
 }

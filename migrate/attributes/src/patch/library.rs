@@ -1,6 +1,6 @@
 //! Finds the instructions to patch in the file of a library.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 
@@ -10,16 +10,14 @@ use object::{LittleEndian, Object as _, ObjectSection as _, ObjectSymbol as _, R
 
 use super::cancellable;
 use super::decode::{Function, Site};
-use crate::file_identity::{self, Call, generic};
-use crate::kernel_paths::{self, PathSite};
-use crate::{cpu_time, file_system_status, resource_usage, signal_return};
+use crate::{cpu_time, resource_usage};
 
 pub(crate) const LIBC: &str = "/libc.so.6";
 pub(crate) const LOADER: &str = "/ld-linux-x86-64.so.2";
 /// Larger files by these names are not read.
 const MAX_LIBRARY_BYTES: u64 = 64 << 20;
 const PAGE_BYTES: u64 = 4096;
-/// Maximum length of the decoded start of a function. Another value could change the calls in the `stat` patch of running processes.
+/// Maximum length of the decoded start of a function.
 const WINDOW_BYTES: u64 = 48;
 
 /// Addresses are relative to the start of the library. The loader has only padding.
@@ -27,11 +25,6 @@ pub(super) struct Library {
     /// From the end of the code to the end of its last page.
     pub(super) padding: Range<u64>,
     pub(super) clocks: Option<[Site; 3]>,
-    pub(super) stat_calls: BTreeSet<Call>,
-    pub(super) generic_call: Option<u64>,
-    pub(super) trampoline: Option<u64>,
-    pub(super) paths: Option<BTreeSet<PathSite>>,
-    pub(super) statfs: Option<[Site; 2]>,
     pub(super) usage: Option<resource_usage::Sites>,
 }
 
@@ -68,39 +61,13 @@ impl Library {
             let [clock, usage, times] = cpu_time::FUNCTIONS.map(function);
             Some([clock?.vdso_load()?, usage?.after_first_call()?, times?.after_first_call()?])
         };
-        let trampoline = || {
-            let from = symbols.get(signal_return::NEXT_FUNCTION)?.0.checked_sub(signal_return::WINDOW_BYTES)?;
-            signal_return::find(from, bytes(from, signal_return::WINDOW_BYTES)?)
-        };
-        let stat_calls = file_identity::FUNCTIONS.into_iter().filter_map(|name| function(name)?.system_call());
-        let [statfs, fstatfs] = file_system_status::FUNCTIONS.map(|name| function(name)?.after_first_call());
-        Some(Self {
-            padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES),
-            clocks: clocks(),
-            stat_calls: stat_calls.filter_map(|call| Call::new(call.address, call.number)).collect(),
-            generic_call: function(generic::FUNCTION).and_then(|function| function.find(&generic::INSTRUCTIONS)),
-            trampoline: trampoline(),
-            paths: path_sites(function),
-            statfs: statfs.zip(fstatfs).map(Into::into),
-            usage: usage(),
-        })
+        Some(Self { padding: end.next_multiple_of(16)..end.next_multiple_of(PAGE_BYTES), clocks: clocks(), usage: usage() })
     }
 }
 
 /// Address and size of each function that a patch needs.
 fn symbols<'a>(library: &ElfFile64<'a, LittleEndian, &'a ReadCache<File>>, code: Range<u64>) -> Option<BTreeMap<&'static str, (u64, u64)>> {
-    let before = kernel_paths::CHECKED_BEFORE.map(|(name, ..)| name);
-    let single = [generic::FUNCTION, signal_return::NEXT_FUNCTION];
-    let wanted = [
-        &cpu_time::FUNCTIONS[..],
-        &file_identity::FUNCTIONS,
-        &kernel_paths::CHECKED_AFTER,
-        &resource_usage::FUNCTIONS,
-        &file_system_status::FUNCTIONS,
-        &before,
-        &single,
-    ]
-    .concat();
+    let wanted = [cpu_time::FUNCTIONS, resource_usage::FUNCTIONS].concat();
     let wanted: BTreeMap<&[u8], &str> = wanted.into_iter().map(|name| (name.as_bytes(), name)).collect();
     // Reading names one by one would take a system call for each.
     let names = library.section_by_name(".dynstr")?.data().ok()?;
@@ -109,15 +76,6 @@ fn symbols<'a>(library: &ElfFile64<'a, LittleEndian, &'a ReadCache<File>>, code:
         Some((*wanted.get(&name[..memchr::memchr(0, name)?])?, (symbol.address(), symbol.size())))
     });
     Some(found.collect())
-}
-
-/// `None` unless all necessary functions can be patched.
-fn path_sites<'a>(function: impl Fn(&str) -> Option<Function<'a>>) -> Option<BTreeSet<PathSite>> {
-    let after = |name| function(name)?.system_call().and_then(|call| PathSite::after(call.test?, call.address, call.number));
-    let before = kernel_paths::CHECKED_BEFORE.map(|(name, path, kind)| Some(PathSite::before(function(name)?.prologue(path)?, path, kind)));
-    // Most functions of the `stat` family only call another one.
-    let of_stat = file_identity::FUNCTIONS.map(after).into_iter().filter(Option::is_some);
-    before.into_iter().chain(kernel_paths::CHECKED_AFTER.map(after)).chain(of_stat).collect()
 }
 
 #[cfg(test)]

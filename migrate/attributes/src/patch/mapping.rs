@@ -1,4 +1,4 @@
-//! The patcher's own mapping in a process. It has a fixed slot for each patch, and lies within reach of a 32-bit jump from the C library.
+//! The patcher's own mapping in a process. It lies within reach of a 32-bit jump from the C library.
 
 use std::io;
 use std::ops::Range;
@@ -15,13 +15,8 @@ const BYTES: u64 = 8192;
 /// Half the reach of a jump.
 const MAX_DISTANCE: u64 = 1 << 30;
 
-/// Offsets of the slots. Processes keep them across upgrades.
+/// The place of the patch for the CPU clocks. Processes keep it across upgrades.
 pub(super) const CLOCKS: Range<u64> = HEADER.len() as u64..3072;
-pub(super) const STAT: Range<u64> = 3072..6144;
-pub(super) const STATFS: Range<u64> = 6144..6272;
-/// This patch lies at the end of its slot.
-pub(super) const SIGNALS: Range<u64> = 6272..6656;
-pub(super) const PATHS: Range<u64> = 6656..BYTES;
 
 /// The address of the mapping, if the process has one.
 pub(super) fn find(pid: i32, maps: &str) -> Option<u64> {

@@ -6,27 +6,14 @@ use std::os::unix::fs::FileExt as _;
 
 use mosix_sys::code_writer;
 
-/// Size of `jmp rel32`.
+/// Opcode and size of `jmp rel32`.
+pub(super) const JUMP: u8 = 0xe9;
 pub(super) const JUMP_BYTES: usize = 5;
 
 /// `jmp rel32`; `None` if the destination is out of reach.
 pub(crate) fn jump(from: u64, to: u64) -> Option<Vec<u8>> {
-    branch(&[0xe9], from, to)
-}
-
-/// The same for `call`.
-pub(crate) fn call(from: u64, to: u64) -> Option<Vec<u8>> {
-    branch(&[0xe8], from, to)
-}
-
-/// The same for `jz`.
-pub(crate) fn jump_if_zero(from: u64, to: u64) -> Option<Vec<u8>> {
-    branch(&[0x0f, 0x84], from, to)
-}
-
-fn branch(opcode: &[u8], from: u64, to: u64) -> Option<Vec<u8>> {
-    let distance = i32::try_from(to.checked_signed_diff(from.checked_add(opcode.len() as u64 + 4)?)?).ok()?;
-    Some([opcode, &distance.to_le_bytes()].concat())
+    let distance = i32::try_from(to.checked_signed_diff(from.checked_add(JUMP_BYTES as u64)?)?).ok()?;
+    Some([&[JUMP][..], &distance.to_le_bytes()].concat())
 }
 
 /// The error for memory that is neither as in the library's file nor patched by us.
@@ -76,11 +63,5 @@ impl Memory {
         }
         let jumps = missing.iter().map(|(address, jump)| (*address, jump.as_slice()));
         code_writer::write(self.pid, &self.file, &[(area, contents)].into_iter().chain(jumps).collect::<Vec<_>>())
-    }
-
-    /// The same for `code` that never changes. The area must be empty, or have it.
-    pub(crate) fn install(&self, area: u64, code: &[u8], jumps: impl IntoIterator<Item = (u64, Vec<u8>, Vec<u8>)>) -> io::Result<()> {
-        let found = self.read(area, code.len())?;
-        if found == code || found.iter().all(|byte| *byte == 0) { self.patch(area, code, jumps) } else { Err(unexpected()) }
     }
 }

@@ -3,13 +3,12 @@
 //! A stop ends them, and most begin again by themselves. But of some the kernel alone knows how to go on, or it has them fail with EINTR (signal(7) has
 //! the list), and CRIU has the copy see that error: a program would learn from it that it was moved. So these calls are made again, too. Nothing has happened in a
 //! call that ends so, and a signal that is to be handled interrupts the new one as it would have the old one. One that has come before is taken
-//! first, and the new call would not learn of it: then it stays at EINTR ([`super::signals`]). What waits for a time waits
-//! for what is left of it, if that is known ([`super::limits`]). Of calls that had been stopped before, [`super::restarts`] knows which they are.
+//! first, and the new call would not learn of it: then it stays at EINTR ([`super::signals`]).
+//! Of calls that had been stopped before, [`super::restarts`] knows which they are.
 
 use mosix_sys::waits::{can_be_repeated, is_restarted};
 
 use super::cores::Cores;
-use super::limits;
 use super::messages::{UserX86Regs, UserX86RegsMode};
 use super::restarts::Restarts;
 use super::signals::{Interruption, interruption};
@@ -23,11 +22,11 @@ const ENDED: [i64; 2] = [libc::SYS_pause, libc::SYS_select];
 
 /// Has all threads make such calls again.
 pub fn repeat_waits(cores: &mut Cores) {
-    let (left_ms, restarts) = (limits::left(cores.dir()), Restarts::of(cores.dir()));
+    let restarts = Restarts::of(cores.dir());
     for (thread, core) in cores.edit() {
         let signal = interruption(core);
         let Some(info) = &mut core.thread_info else { continue };
-        if let Some(registers) = after_stop(named(info.gpregs, restarts.call(thread)), left_ms.get(&thread).copied(), signal) {
+        if let Some(registers) = after_stop(named(info.gpregs, restarts.call(thread)), signal) {
             info.gpregs = registers;
         }
     }
@@ -45,34 +44,22 @@ fn named(registers: UserX86Regs, restarted: Option<i64>) -> UserX86Regs {
 }
 
 /// The registers with which a thread goes on, if they are others: `signal` is what it does first.
-fn after_stop(now: UserX86Regs, left_ms: Option<u64>, signal: Option<Interruption>) -> Option<UserX86Regs> {
-    let Some(signal) = signal else { return again(now, left_ms) };
+fn after_stop(now: UserX86Regs, signal: Option<Interruption>) -> Option<UserX86Regs> {
+    let Some(signal) = signal else { return again(now) };
     let number = i64::try_from(now.orig_ax).ok()?;
     if ENDED.contains(&number) && now.ax == now.orig_ax && !is_32_bit(&now) {
         return Some(UserX86Regs { ax: EINTR, ip: now.ip.checked_add(SYSCALL_BYTES)?, ..now });
     }
-    if signal.restarts && is_restarted(number) { again(now, left_ms) } else { None }
+    if signal.restarts && is_restarted(number) { again(now) } else { None }
 }
 
-/// The registers as they were before the call, if it is one to be made again; with what is left of its time limit, if that is known.
-fn again(now: UserX86Regs, left_ms: Option<u64>) -> Option<UserX86Regs> {
+/// The registers as they were before the call, if it is one to be made again.
+fn again(now: UserX86Regs) -> Option<UserX86Regs> {
     let number = i64::try_from(now.orig_ax).ok()?;
     if now.ax != EINTR || is_32_bit(&now) || !can_be_repeated(number, [now.di, now.si, now.dx, now.r10]) {
         return None;
     }
-    Some(within(UserX86Regs { ax: now.orig_ax, ip: now.ip.checked_sub(SYSCALL_BYTES)?, ..now }, number, left_ms))
-}
-
-/// The same call with another limit.
-fn within(before: UserX86Regs, number: i64, left_ms: Option<u64>) -> UserX86Regs {
-    let Some(left_ms) = left_ms.filter(|ms| i32::try_from(*ms).is_ok()) else { return before };
-    match number {
-        libc::SYS_poll => UserX86Regs { dx: left_ms, ..before },
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => UserX86Regs { r10: left_ms, ..before },
-        // Their limit is in memory, perhaps for other calls, too. This waits as long, for nothing, and says the same when it ends.
-        libc::SYS_nanosleep | libc::SYS_clock_nanosleep => UserX86Regs { ax: libc::SYS_poll as u64, di: 0, si: 0, dx: left_ms, ..before },
-        _ => before,
-    }
+    Some(UserX86Regs { ax: now.orig_ax, ip: now.ip.checked_sub(SYSCALL_BYTES)?, ..now })
 }
 
 #[cfg(test)]
@@ -87,7 +74,7 @@ mod tests {
 
     #[test]
     fn only_waits_are_repeated() {
-        let after = |registers| again(registers, None);
+        let after = again;
         let poll = interrupted(libc::SYS_poll);
         assert_eq!(after(poll), Some(UserX86Regs { ax: poll.orig_ax, ip: 0x1000, ..poll }));
         assert_eq!(after(UserX86Regs { ax: 1, ..poll }), None);
@@ -101,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_signal_that_came_before_ends_the_call() {
-        let after = |registers, restarts| after_stop(registers, None, Some(Interruption { restarts }));
+        let after = |registers, restarts| after_stop(registers, Some(Interruption { restarts }));
         assert_eq!([false, true].map(|restarts| after(interrupted(libc::SYS_poll), restarts)), [None, None]);
         assert_eq!([false, true].map(|restarts| after(interrupted(libc::SYS_futex), restarts).is_some()), [false, true]);
         let pause = UserX86Regs { ax: libc::SYS_pause as u64, ..interrupted(libc::SYS_pause) };
@@ -111,21 +98,11 @@ mod tests {
     #[test]
     fn a_call_that_was_stopped_before_is_made_again() {
         let stopped = interrupted(libc::SYS_restart_syscall);
-        assert_eq!(again(named(stopped, None), None), None);
-        let after = again(named(stopped, Some(libc::SYS_poll)), None).unwrap();
+        assert_eq!(again(named(stopped, None)), None);
+        let after = again(named(stopped, Some(libc::SYS_poll))).unwrap();
         assert_eq!((after.ax, after.ip), (libc::SYS_poll as u64, 0x1000));
         let read = interrupted(libc::SYS_read);
         assert_eq!(named(read, Some(libc::SYS_poll)), read, "it has gone on since");
-    }
-
-    #[test]
-    fn limits_go_on() {
-        let after = |registers| again(registers, Some(70)).unwrap();
-        assert_eq!(after(UserX86Regs { dx: 100, ..interrupted(libc::SYS_poll) }).dx, 70);
-        assert_eq!(after(UserX86Regs { r10: 100, ..interrupted(libc::SYS_epoll_wait) }).r10, 70);
-        let sleep = after(UserX86Regs { di: 0x7000, ..interrupted(libc::SYS_nanosleep) });
-        assert_eq!((sleep.ax, sleep.di, sleep.si, sleep.dx), (libc::SYS_poll as u64, 0, 0, 70));
-        assert_eq!(after(interrupted(libc::SYS_futex)).dx, 0);
     }
 
     #[test]
@@ -138,6 +115,6 @@ mod tests {
         let mut cores = Cores::read(dir.path()).unwrap();
         repeat_waits(&mut cores);
         cores.save().unwrap();
-        assert_eq!(cores::of_thread(dir.path(), 7).unwrap(), core(again(registers, None).unwrap()));
+        assert_eq!(cores::of_thread(dir.path(), 7).unwrap(), core(again(registers).unwrap()));
     }
 }

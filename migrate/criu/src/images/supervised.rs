@@ -1,24 +1,70 @@
-//! Takes out of a guest's images what its holder has added: the supervisor's seccomp filter, and the parking of threads whose calls are held.
+//! Gives the images of a guest the seccomp filter of its supervisor, and takes out again what its holder has added: that filter, and the parking
+//! of its threads.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-
-use mosix_sys::park::{ALL_BLOCKED, Parked};
+use std::time::Duration;
 
 use super::cores::Cores;
-use super::messages::{Core, SeccompMode, UserX86Regs};
-use super::{ImageError, seccomp};
+use super::messages::{Core, Seccomp, SeccompFilter, SeccompMode, UserX86Regs};
+use super::{ImageError, Records, seccomp};
 
-/// Removes the filters for whose programs `is_supervisors` is true, and has the `parked` threads repeat their calls.
+const SYSCALL_BYTES: u64 = 2;
+const FOR_ALL_THREADS: u32 = libc::SECCOMP_FILTER_FLAG_TSYNC as u32;
+
+/// What a parked thread was doing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Parked {
+    /// The instruction pointer.
+    pub ip: u64,
+    /// `rax`, `orig_rax`, `rcx` and `r11`.
+    pub registers: [u64; 4],
+    /// Its signal mask.
+    pub blocked: u64,
+    /// The call before `ip` is to be made again.
+    pub repeats: bool,
+    /// The rest of that call's timeout.
+    pub left: Option<Duration>,
+}
+
+/// Gives all threads `program` as their oldest filter. Returns false, and changes nothing, if a thread's own filters forbid pause(2).
+///
+/// # Errors
+/// An image cannot be read or written.
+pub fn add_filter(dir: &Path, program: &[u8]) -> Result<bool, ImageError> {
+    let (mut image, mut cores) = (seccomp::read(dir)?, Cores::read(dir)?);
+    let mut filters: Vec<SeccompFilter> = image.iter().flat_map(|record| record.seccomp_filters.clone()).collect();
+    let mut threads: BTreeMap<i32, _> = cores.edit().filter_map(|(id, core)| Some((id, core.thread_core.as_mut()?))).collect();
+    let has_parking = |filter: &SeccompFilter| filter.filter.is_empty() || mosix_sys::seccomp::allows_pause(&filter.filter);
+    if !filters.iter().all(has_parking) || threads.values().any(|thread| thread.seccomp_mode() == SeccompMode::Strict) {
+        return Ok(false);
+    }
+    for process in Records::tree(dir)?.iter() {
+        let (leader, ids) = (process.pid.cast_signed(), process.threads.iter().map(|id| id.cast_signed()));
+        let oldest = |id: i32| threads.get(&id).filter(|it| it.seccomp_mode() == SeccompMode::Filter).map(|it| it.seccomp_filter());
+        // CRIU lists the filters that all threads have only for the leader.
+        let is_common = |index: u32| filters.get(index as usize).is_some_and(|filter| filter.flags() & FOR_ALL_THREADS != 0);
+        let are_alike = ids.clone().all(|id| oldest(id).is_none_or(|index| id == leader && is_common(index)));
+        let chains: Vec<_> = ids.filter(|id| *id == leader || !are_alike).map(|id| (id, oldest(id))).collect();
+        let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW as u32 | if are_alike { FOR_ALL_THREADS } else { 0 };
+        for (id, prev) in chains {
+            // A zombie has none.
+            let Some(thread) = threads.get_mut(&id) else { continue };
+            thread.set_seccomp_mode(SeccompMode::Filter);
+            thread.seccomp_filter = Some(filters.len() as u32);
+            filters.push(SeccompFilter { filter: program.to_vec(), prev, flags: Some(flags) });
+        }
+    }
+    *image.edit() = vec![Seccomp { seccomp_filters: filters }];
+    image.save().and_then(|()| cores.save()).map(|()| true)
+}
+
+/// Removes the filters for whose programs `is_supervisors` is true, and gives the `parked` threads their own state.
 ///
 /// # Errors
 /// An image cannot be read or written.
 pub fn release(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool, parked: &BTreeMap<i32, Parked>) -> Result<(), ImageError> {
-    let removed = remove_filters(dir, is_supervisors)?;
-    if removed.is_empty() && parked.is_empty() {
-        return Ok(());
-    }
-    let mut cores = Cores::read(dir)?;
+    let (removed, mut cores) = (remove_filters(dir, is_supervisors)?, Cores::read(dir)?);
     for (id, core) in cores.edit() {
         if let Some(thread) = core.thread_core.as_mut().filter(|thread| thread.seccomp_mode() == SeccompMode::Filter) {
             // This is the index of its oldest filter.
@@ -29,7 +75,7 @@ pub fn release(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool, parked: &BTre
             }
         }
         if let Some(parked) = parked.get(&id) {
-            unpark(core, *parked);
+            unpark(core, parked);
         }
     }
     cores.save()
@@ -48,18 +94,34 @@ fn remove_filters(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool) -> Result<
     Ok(removed)
 }
 
-/// Makes the image of a parked thread as it was before its call.
-fn unpark(core: &mut Core, parked: Parked) {
+/// A call that is to be made again is rewound, as CRIU does it.
+fn unpark(core: &mut Core, parked: &Parked) {
     let (Some(info), Some(thread)) = (&mut core.thread_info, &mut core.thread_core) else { return };
-    // A thread that is not parked may have the ID of one that has ended.
-    if !parked.is_at(info.gpregs.ip, info.gpregs.ax, info.gpregs.orig_ax) {
-        return;
+    let &Parked { ip, registers: [ax, orig_ax, cx, r11], blocked, repeats, left } = parked;
+    info.gpregs = UserX86Regs { ip, ax, orig_ax, cx, r11, ..info.gpregs };
+    if repeats {
+        let rewound = UserX86Regs { ax: orig_ax, ip: ip - SYSCALL_BYTES, ..info.gpregs };
+        info.gpregs = left.map_or(rewound, |left| with_timeout(rewound, left));
     }
-    info.gpregs = UserX86Regs { ax: parked.call, orig_ax: u64::MAX, ip: parked.restart_address(), ..info.gpregs };
-    thread.blk_sigset = Some(parked.blocked);
+    thread.blk_sigset = Some(blocked);
     // The process has the mask of its first thread.
-    if let Some(task) = core.tc.as_mut().filter(|task| task.blk_sigset == ALL_BLOCKED) {
-        task.blk_sigset = parked.blocked;
+    core.tc.iter_mut().for_each(|task| task.blk_sigset = blocked);
+}
+
+/// The same call with the rest of its timeout, for a copy that gets no tracer.
+fn with_timeout(call: UserX86Regs, left: Duration) -> UserX86Regs {
+    let left_ms = left.as_nanos().div_ceil(1_000_000).min(i32::MAX as u128) as u64;
+    match call.ax.cast_signed() {
+        libc::SYS_poll => UserX86Regs { dx: left_ms, ..call },
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => UserX86Regs { r10: left_ms, ..call },
+        // The kernel has written there how much is left.
+        libc::SYS_nanosleep if call.si != 0 => UserX86Regs { di: call.si, ..call },
+        libc::SYS_clock_nanosleep if call.r10 != 0 => UserX86Regs { dx: call.r10, ..call },
+        // Their timeout is in memory, perhaps for other calls, too. This waits as long, for nothing, and says the same when it ends.
+        libc::SYS_nanosleep | libc::SYS_clock_nanosleep if left_ms < i32::MAX as u64 => {
+            UserX86Regs { ax: libc::SYS_poll as u64, di: 0, si: 0, dx: left_ms, ..call }
+        }
+        _ => call,
     }
 }
 
@@ -68,36 +130,66 @@ mod tests {
     use super::*;
     use crate::images::cores;
     use crate::images::file::{self, Kind};
-    use crate::images::messages::{Seccomp, SeccompFilter, TaskCore, ThreadCore, ThreadInfoX86};
+    use crate::images::messages::{Pstree, TaskCore, ThreadCore, ThreadInfoX86};
 
-    fn core(filter: u32, ax: u64, ip: u64) -> Core {
-        let gpregs = UserX86Regs { ax, orig_ax: ax, ip, ..UserX86Regs::default() };
-        let (seccomp_mode, seccomp_filter) = (Some(SeccompMode::Filter.into()), Some(filter));
-        Core {
-            thread_info: Some(ThreadInfoX86 { gpregs, ..ThreadInfoX86::default() }),
-            tc: Some(TaskCore { blk_sigset: ALL_BLOCKED, ..TaskCore::default() }),
-            thread_core: Some(ThreadCore { blk_sigset: Some(ALL_BLOCKED), seccomp_mode, seccomp_filter, ..ThreadCore::default() }),
-            ..Core::default()
+    const ALLOW: &[u8] = &[6, 0, 0, 0, 0, 0, 0xff, 0x7f];
+    const KILL: &[u8] = &[6, 0, 0, 0, 0, 0, 0, 0];
+
+    /// One process, whose threads 7 and 8 have these own filters.
+    fn images(own: [Option<&[u8]>; 2], flags: u32) -> tempfile::TempDir {
+        let (dir, mut seccomp_filters) = (tempfile::tempdir().unwrap(), Vec::new());
+        for (id, program) in (7..).zip(own) {
+            let seccomp_filter = program.map(|_| seccomp_filters.len() as u32);
+            seccomp_filters.extend(program.map(|it| SeccompFilter { filter: it.to_vec(), prev: None, flags: Some(flags) }));
+            let thread = ThreadCore { seccomp_mode: program.map(|_| SeccompMode::Filter.into()), seccomp_filter, ..ThreadCore::default() };
+            let (thread_info, tc) = (Some(ThreadInfoX86::default()), (id == 7).then(TaskCore::default));
+            cores::write(dir.path(), id, Core { thread_info, tc, thread_core: Some(thread), ..Core::default() });
         }
+        file::write(&dir.path().join("seccomp.img"), Kind::Seccomp, &[Seccomp { seccomp_filters }]).unwrap();
+        file::write(&dir.path().join("pstree.img"), Kind::Pstree, &[Pstree { pid: 7, threads: vec![7, 8], ..Pstree::default() }]).unwrap();
+        dir
+    }
+
+    /// For each thread the lengths of its filters, the oldest first, each with whether all threads get it.
+    fn chains(dir: &Path) -> [Vec<(usize, bool)>; 2] {
+        let filters = seccomp::read(dir).unwrap()[0].seccomp_filters.clone();
+        [7, 8].map(|id| {
+            let thread = cores::of_thread(dir, id).unwrap().thread_core.unwrap();
+            let oldest = thread.seccomp_filter.filter(|_| thread.seccomp_mode() == SeccompMode::Filter);
+            let chain = std::iter::successors(oldest, |index| filters[*index as usize].prev).map(|index| &filters[index as usize]);
+            chain.map(|filter| (filter.filter.len(), filter.flags() & FOR_ALL_THREADS != 0)).collect()
+        })
     }
 
     #[test]
-    fn own_filters_stay_and_parked_threads_repeat_their_calls() {
-        let dir = tempfile::tempdir().unwrap();
-        let filter = |program: &[u8], prev| SeccompFilter { filter: program.to_vec(), prev, flags: None };
-        let seccomp_filters = vec![filter(b"holder", None), filter(b"own", None), filter(b"holder", Some(1))];
-        file::write(&dir.path().join("seccomp.img"), Kind::Seccomp, &[Seccomp { seccomp_filters }]).unwrap();
-        cores::write(dir.path(), 7, core(0, libc::SYS_pause as u64, 998));
-        cores::write(dir.path(), 8, core(2, 0, 500));
-        let parked = Parked { call: 29, blocked: 4, address: 1000 };
-        release(dir.path(), |program| program == b"holder", &BTreeMap::from([(7, parked), (8, parked)])).unwrap();
+    fn each_thread_gets_the_filter_once_and_keeps_its_own() {
+        let cases = [
+            ([None, None], 0, [vec![(6, true)], vec![]]),
+            ([Some(ALLOW), None], FOR_ALL_THREADS, [vec![(6, true), (8, true)], vec![]]),
+            ([Some(ALLOW), None], 0, [vec![(6, false), (8, false)], vec![(6, false)]]),
+            ([None, Some(ALLOW)], 0, [vec![(6, false)], vec![(6, false), (8, false)]]),
+        ];
+        for (own, flags, expected) in cases {
+            let dir = images(own, flags);
+            let before = chains(dir.path());
+            assert!(add_filter(dir.path(), b"holder").unwrap());
+            assert_eq!(chains(dir.path()), expected);
+            release(dir.path(), |program| program == b"holder", &BTreeMap::new()).unwrap();
+            assert_eq!(chains(dir.path()), before);
+        }
+        assert!(!add_filter(images([None, Some(KILL)], 0).path(), b"holder").unwrap());
+    }
 
-        let filters = seccomp::read(dir.path()).unwrap();
-        assert_eq!(filters[0].seccomp_filters, [filter(b"", None), filter(b"own", None), filter(b"", Some(1))]);
-        let waiting = cores::of_thread(dir.path(), 7).unwrap();
-        let (registers, task, thread) = (waiting.thread_info.unwrap().gpregs, waiting.tc.unwrap(), waiting.thread_core.unwrap());
-        assert_eq!((registers.ax, registers.ip), (29, 998));
-        assert_eq!((task.blk_sigset, thread.blk_sigset, thread.seccomp_mode()), (4, Some(4), SeccompMode::Disabled));
-        assert_eq!(cores::of_thread(dir.path(), 8).unwrap(), core(1, 0, 500));
+    #[test]
+    fn parked_threads_get_their_state_and_the_rest_of_their_timeouts() {
+        let dir = images([None, None], 0);
+        let running = Parked { ip: 1000, registers: [5, u64::MAX, 0, 0], blocked: 4, ..Parked::default() };
+        let left = Some(Duration::from_micros(69_001));
+        let polling = Parked { registers: [-514_i64 as u64, libc::SYS_poll as u64, 0, 0], repeats: true, left, ..running };
+        release(dir.path(), |_| false, &BTreeMap::from([(7, running), (8, polling)])).unwrap();
+        let [first, second] = [7, 8].map(|id| cores::of_thread(dir.path(), id).unwrap());
+        let registers = |core: &Core| core.thread_info.as_ref().map(|info| (info.gpregs.ip, info.gpregs.ax, info.gpregs.dx));
+        assert_eq!([&first, &second].map(registers), [Some((1000, 5, 0)), Some((998, libc::SYS_poll as u64, 70))]);
+        assert_eq!((first.tc.unwrap().blk_sigset, second.thread_core.unwrap().blk_sigset), (4, Some(4)));
     }
 }

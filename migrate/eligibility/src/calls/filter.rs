@@ -2,23 +2,34 @@
 //!
 //! The kernel skips a filter for calls that it always allows, so only the few calls with a condition pay for running it.
 
-mod direct_stat;
 mod home_memory;
-#[cfg(test)]
-mod interpreter;
 
 use std::ops::Range;
 
-use mosix_attributes::kernel_paths;
+use mosix_sys::guest_tracer;
+use mosix_sys::seccomp::NATIVE_ARCH;
 
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
-pub use direct_stat::{LOOKUP_CALLS, STAT_CALLS, STATFS_CALLS, away_with_stat_calls, is_program_address};
 pub use home_memory::{INDIRECT_CALLS, MESSAGE_CALLS, VECTOR_CALLS, pointer_arguments, with_home_memory};
 
-/// `AUDIT_ARCH_X86_64`.
-pub const NATIVE_ARCH: u32 = 0xc000_003e;
+/// The calls that return device and inode numbers.
+pub const STAT_CALLS: [i64; 5] = [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
+/// The calls that describe a file system.
+pub const STATFS_CALLS: [i64; 2] = [libc::SYS_statfs, libc::SYS_fstatfs];
+/// Further calls with a path that may be in `/proc` or `/sys`.
+pub const LOOKUP_CALLS: [i64; 9] = [
+    libc::SYS_open,
+    libc::SYS_openat,
+    libc::SYS_openat2,
+    libc::SYS_chdir,
+    libc::SYS_access,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    libc::SYS_readlink,
+    libc::SYS_readlinkat,
+];
 
 /// Offsets in `struct seccomp_data`.
 const NUMBER: u32 = 0;
@@ -47,7 +58,9 @@ const NETWORK_ADDRESS_BYTES: [u32; 4] = [12, 16, 28, 128];
 struct Instruction(u16, u8, u8, u32);
 
 const ALLOW: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW);
-const HOLD: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF);
+const HOLD: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::HOLD as u32);
+const HOLD_32_BIT: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::HOLD_32_BIT as u32);
+const NOTE_DEADLINE: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::NOTE_DEADLINE as u32);
 /// Ends each of our programs, and is never reached. Its constant is "MOSX".
 const SIGNATURE: Instruction = Instruction(RETURN, 0, 0, 0x4d4f_5358);
 
@@ -55,7 +68,7 @@ const SIGNATURE: Instruction = Instruction(RETURN, 0, 0, 0x4d4f_5358);
 #[must_use]
 pub fn away() -> Vec<u8> {
     let mut compat = vec![Instruction(LOAD, 0, 0, NUMBER)];
-    compat.extend(COMPAT_RECALLS.iter().flat_map(|range| within(*range, HOLD)));
+    compat.extend(COMPAT_RECALLS.iter().flat_map(|range| within(*range, HOLD_32_BIT)));
     compat.push(ALLOW);
     let mut program = by_architecture(compat);
     for call in TABLE {
@@ -134,7 +147,7 @@ pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> V
 }
 
 /// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), those about its size, and on `pipes`
-/// sendfile(2) and `FIONREAD`. On other descriptors a signal must not interrupt these two.
+/// sendfile(2) and `FIONREAD`.
 #[must_use]
 pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
     let on_pipes = |argument| [vec![load(argument)], hold_values(pipes)].concat();
@@ -144,10 +157,35 @@ pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
     calls.into_iter().fold(program.to_vec(), |program, (number, body)| prepend_native(if_call(number, body), &program))
 }
 
-/// Makes `program` hold the questions of [`kernel_paths`].
+/// Makes `program` hold these calls, whatever their arguments.
 #[must_use]
-pub fn with_path_questions(program: &[u8]) -> Vec<u8> {
-    prepend_native(if_call(kernel_paths::CALL, vec![load(0), Instruction(IF_EQUAL, 0, 1, kernel_paths::MARK), HOLD]), program)
+pub fn with_calls(program: &[u8], calls: &[i64]) -> Vec<u8> {
+    let numbers: Vec<i32> = calls.iter().map(|number| *number as i32).collect();
+    prepend_native([vec![Instruction(LOAD, 0, 0, NUMBER)], hold_values(&numbers)].concat(), program)
+}
+
+/// Makes `program` show the tracer each wait with a relative timeout. It must hold none of these calls.
+#[must_use]
+pub fn with_deadlines(program: &[u8]) -> Vec<u8> {
+    let milliseconds =
+        |index| vec![load(index), Instruction(IF_EQUAL, 2, 0, 0), Instruction(IF_ABOVE, 1, 0, i32::MAX as u32), NOTE_DEADLINE];
+    let pointer = |index| {
+        let upper = Instruction(LOAD, 0, 0, load(index).3 + 4);
+        vec![load(index), Instruction(IF_EQUAL, 0, 2, 0), upper, Instruction(IF_EQUAL, 1, 0, 0), NOTE_DEADLINE]
+    };
+    let is_wait = Instruction(IF_EQUAL, 0, pointer(3).len() as u8, libc::FUTEX_WAIT as u32);
+    let waits = [
+        (libc::SYS_futex, [vec![load(1), Instruction(AND, 0, 0, libc::FUTEX_CMD_MASK.cast_unsigned()), is_wait], pointer(3)].concat()),
+        (libc::SYS_poll, milliseconds(2)),
+        (libc::SYS_epoll_wait, milliseconds(3)),
+        (libc::SYS_epoll_pwait, milliseconds(3)),
+        (libc::SYS_epoll_pwait2, pointer(3)),
+        (libc::SYS_nanosleep, vec![NOTE_DEADLINE]),
+        (libc::SYS_clock_nanosleep, vec![load(1), Instruction(IF_ANY_BIT, 1, 0, libc::TIMER_ABSTIME as u32), NOTE_DEADLINE]),
+        (libc::SYS_rt_sigtimedwait, pointer(2)),
+        (libc::SYS_io_getevents, pointer(4)),
+    ];
+    prepend_native(waits.into_iter().flat_map(|(number, body)| if_call(number, body)).collect(), program)
 }
 
 /// Makes `program` hold each mmap(2) that maps a file as code.
@@ -240,7 +278,23 @@ mod tests {
     use crate::calls::{Decision, decide};
 
     fn is_held(program: &[u8], arch: u32, number: u32, argument: u32) -> bool {
-        interpreter::holds(program, arch, number, 0, argument)
+        let held = if arch == NATIVE_ARCH { HOLD } else { HOLD_32_BIT };
+        mosix_sys::seccomp::evaluate(program, arch, number, [u64::from(argument) * 0x1_0000_0001; 6]).unwrap() == held.3
+    }
+
+    #[test]
+    fn only_waits_with_a_relative_timeout_stop_for_their_deadline() {
+        use libc::*;
+        let (program, wait) = (with_deadlines(&away()), (FUTEX_WAIT | FUTEX_PRIVATE_FLAG).into());
+        let stops = |(number, arguments): (i64, [i64; 6])| {
+            mosix_sys::seccomp::evaluate(&program, NATIVE_ARCH, number as u32, arguments.map(i64::cast_unsigned)) == Some(NOTE_DEADLINE.3)
+        };
+        assert_eq!([1, 0, -1].map(|ms| stops((SYS_poll, [8, 1, ms, 0, 0, 0]))), [true, false, false]);
+        let futexes = [(wait, 8), (wait, 1 << 32), (wait, 0), (FUTEX_WAKE.into(), 8), (FUTEX_WAIT_BITSET.into(), 8)];
+        assert_eq!(futexes.map(|(kind, time)| stops((SYS_futex, [8, kind, 0, time, 0, 0]))), [true, true, false, false, false]);
+        assert_eq!([0, TIMER_ABSTIME].map(|flags| stops((SYS_clock_nanosleep, [1, flags.into(), 8, 0, 0, 0]))), [true, false]);
+        let hides_none = |number: u32| !is_held(&away(), NATIVE_ARCH, number, 1) || is_held(&program, NATIVE_ARCH, number, 1);
+        assert!((0..600).all(hides_none));
     }
 
     #[test]

@@ -3,9 +3,8 @@
 //! [`TABLE`] gives each call of x86-64 a [`Class`]. There is no class in which a resource of the holder answers: a call without a row is a recall.
 //! [`filter`] turns the table into the seccomp program of a guest, and [`decide`] says what becomes of a call that the program has held.
 //!
-//! Calls that take a path are served as far as the path leads to home; `mosix_protocol::agent::paths` has that table. They are never held: a
-//! signal whose handler lacks `SA_RESTART` ends a held call with EINTR until the supervisor has read it, and programs do not expect that of
-//! stat(2) or open(2). The exception are those two if they bypass glibc: see [`filter::away_with_stat_calls`].
+//! Calls that take a path are served as far as the path leads to home; `mosix_protocol::agent::paths` has that table. The supervisor
+//! examines their paths and corrects their results: see [`filter::STAT_CALLS`] and [`filter::LOOKUP_CALLS`].
 
 pub mod filter;
 mod table;
@@ -94,8 +93,6 @@ pub enum Decision {
     Signal,
     /// io_uring_enter(2): it runs if it submits only epoll_ctl(2) operations.
     Ring,
-    /// ptrace(2) that begins to trace: it runs only if the caller cannot move.
-    Trace,
 }
 
 /// A row of [`TABLE`].
@@ -141,6 +138,9 @@ pub fn is_for_good(number: u32, arguments: &[u64; 6]) -> bool {
     match i64::from(number) {
         // Programs that inherit a filter are not patched.
         libc::SYS_seccomp => true,
+        // A guest has a tracer already.
+        libc::SYS_ptrace => true,
+        libc::SYS_clone => arguments[0] as i32 & libc::CLONE_UNTRACED != 0,
         libc::SYS_prctl => arguments[0] as i32 == libc::PR_SET_SECCOMP,
         _ => find(number).is_some_and(|call| call.class == Class::RecallForGood),
     }

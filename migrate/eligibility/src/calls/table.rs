@@ -22,10 +22,11 @@ const NEW_NAMESPACES: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWNET) as u32;
 /// `CLONE_NEWTIME`; for clone(2) this bit is part of the exit signal.
 const NEW_CLOCKS: u32 = 0x80;
+const UNTRACED: u32 = libc::CLONE_UNTRACED as u32;
 const ARCH_REQ_XCOMP_PERM: u32 = 0x1023;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 /// Flags of clone3(2) that need home. The last one is `CLONE_INTO_CGROUP`.
-pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS) as u64 | 1 << 33;
+pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS | UNTRACED) as u64 | 1 << 33;
 /// Proxies pass on all other signals that they get through a pidfd.
 pub(super) const UNCATCHABLE: Test = Test::Is(1, &[libc::SIGKILL as u32, libc::SIGSTOP as u32]);
 /// sendto(2) has an address; send(2) is the same call without one.
@@ -53,7 +54,8 @@ pub const TABLE: &[Call] = table! {
     when(Test::Is(1, &[libc::F_SETLEASE as u32, libc::F_NOTIFY as u32]), Decision::Recall) => { fcntl = 72 }
     when(Test::Is(1, INODE_FLAGS), Decision::Recall) => { ioctl = 16 }
     when(Test::HasBit(1, !SERVED_ALLOCATIONS), Decision::Recall) => { fallocate = 285 }
-    when(Test::HasBit(0, NEW_NAMESPACES), Decision::Recall) => { clone = 56 }
+    // A child with the filter and without the tracer would have its held calls fail.
+    when(Test::HasBit(0, NEW_NAMESPACES | UNTRACED), Decision::Recall) => { clone = 56 }
     // Its flags are in memory, which a filter cannot read.
     when(Test::Any, Decision::Clone) => { clone3 = 435 }
     // A guest can have only the rings that have moved with it, and their entries are in memory.
@@ -61,13 +63,13 @@ pub const TABLE: &[Call] = table! {
     when(Test::HasBit(0, NEW_NAMESPACES | NEW_CLOCKS), Decision::Recall) => { unshare = 272 }
     // CRIU makes a plain eventfd of a semaphore.
     when(Test::HasBit(1, libc::EFD_SEMAPHORE as u32), Decision::Recall) => { eventfd2 = 290 }
-    // The guest's filter would show, and excludes the strict mode and a second listener.
+    // The guest's filter would show, and excludes the strict mode.
     when(Test::Is(0, &[libc::PR_GET_SECCOMP as u32, libc::PR_SET_SECCOMP as u32, PR_SET_SYSCALL_USER_DISPATCH]), Decision::Recall) => { prctl = 157 }
     when(Test::Is(0, &[libc::SECCOMP_SET_MODE_STRICT, libc::SECCOMP_SET_MODE_FILTER]), Decision::Recall) => { seccomp = 317 }
     // No move can carry the permission for AMX.
     when(Test::Is(0, &[ARCH_REQ_XCOMP_PERM]), Decision::Recall) => { arch_prctl = 158 }
-    // A traced process could not go home for a later call.
-    when(Test::Is(0, &[libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE]), Decision::Trace) => { ptrace = 101 }
+    // A thread has only one tracer.
+    when(Test::Is(0, &[libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE]), Decision::Recall) => { ptrace = 101 }
     // Never recalls: a guest at home has its own PID namespace, too. Home sends the signal if a receiver is outside the guest.
     when(Test::Any, Decision::Signal) => { kill = 62, rt_sigqueueinfo = 129 }
     when(UNCATCHABLE, Decision::Signal) => { pidfd_send_signal = 424 }

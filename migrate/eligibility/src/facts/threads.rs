@@ -14,7 +14,7 @@ use super::{FactsError, Namespaces, Proc, own, parse};
 pub struct Thread {
     /// Thread id.
     pub tid: i32,
-    /// Who traces it; 0 is nobody, or one of our own brief tracers.
+    /// Who traces it; 0 is nobody, one of our own brief tracers, or that of a guest.
     pub tracer_pid: i32,
     /// That tracer is a program of MOSIX, or CRIU.
     pub is_tracer_ours: bool,
@@ -48,7 +48,7 @@ pub(super) fn read(proc: &Proc, leader_status: &str, namespaces: &Namespaces) ->
             let program = std::fs::read_link(format!("/proc/{}/exe", thread.tracer_pid)).unwrap_or_default();
             let name = program.file_name().unwrap_or_default().to_string_lossy();
             thread.is_tracer_ours = name.starts_with("mosix") || name.starts_with("criu");
-            if mosix_sys::visit::is_brief_tracer(thread.tracer_pid) {
+            if mosix_sys::visit::is_brief_tracer(thread.tracer_pid) || mosix_sys::guest_tracer::is_one(thread.tracer_pid) {
                 thread.tracer_pid = 0;
             }
         }

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use mosix_sys::procfs;
+use mosix_sys::{guest_tracer, procfs};
 use serde::Serialize;
 
 use super::arrays::{Arrays, may_reveal_store};
@@ -295,19 +295,23 @@ impl Home {
     }
 
     fn let_go_if_called(&self, tid: u32) -> Result<()> {
-        let status = |tid: u32| procfs::text(tid, "status").unwrap_or_default();
+        let status = |tid: u32| procfs::leader_text(tid.cast_signed(), "status").unwrap_or_default();
         // The shim would not repeat the call. Only an environment sees it, as a tracer in its own namespace.
         let is_shim =
             |tracer| self.member.is_some() && procfs::list::<u32>(procfs::field(&status(tracer), "NSpid").unwrap_or_default()).count() == 1;
-        if is_called(&status(tid), is_shim) { Err(libc::EINTR) } else { Ok(()) }
+        let is_content = |tracer: u32| match tracer.cast_signed() {
+            own if guest_tracer::is_one(own) => !guest_tracer::is_stopping(own),
+            _ => is_shim(tracer),
+        };
+        if is_called(&status(tid), is_content) { Err(libc::EINTR) } else { Ok(()) }
     }
 }
 
-/// A thread that must leave its call: it has a signal, or somebody wants to stop it (CRIU). By its `status`; one that has ended has none.
-fn is_called(status: &str, is_shim: impl Fn(u32) -> bool) -> bool {
+/// A thread that must leave its call: it has a signal, or a tracer that is not content to wait. By its `status`; one that has ended has none.
+fn is_called(status: &str, is_content: impl Fn(u32) -> bool) -> bool {
     let set = |name| procfs::hex(status, name).unwrap_or(0);
     let pending = (set("SigPnd") | set("ShdPnd")) & !set("SigBlk") & !set("SigIgn");
-    pending != 0 || procfs::number(status, "TracerPid").is_none_or(|tracer| tracer != 0 && !is_shim(tracer))
+    pending != 0 || procfs::number(status, "TracerPid").is_none_or(|tracer| tracer != 0 && !is_content(tracer))
 }
 
 fn forever() -> ! {

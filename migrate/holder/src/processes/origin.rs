@@ -17,6 +17,7 @@ use mosix_runtime::signal_queue::SignalQueue;
 use mosix_runtime::stubs::member;
 use mosix_runtime::sys::has_ended;
 use mosix_stub::{AdoptError, AdoptReason, KeptMemory, StubError, Watcher};
+use mosix_sys::guest_tracer::{self, Connection};
 use mosix_sys::procfs::innermost_pid;
 use tokio::sync::mpsc;
 
@@ -178,6 +179,9 @@ impl Origin {
         const MAX_ROUNDS: usize = 16;
         let groups = group.node().config.node.guest_cgroups.iter().map(PathBuf::as_path).chain([self.whole.freezer.dir()]);
         let groups: Vec<&Path> = groups.collect();
+        // The agent of the split may have been killed while it had the threads. A guest at home can lack a tracer.
+        let lent = guest_tracer::Request::TakeBack(self.others.iter().copied().chain([group.process.pid]).collect());
+        let _ = Connection::beside(self.whole.init).and_then(|tracer| tracer.ask(&lent));
         let _ = group.freezer.thaw();
         for _ in 0..MAX_ROUNDS {
             let Ok(pids) = group.freezer.read_members() else { return false };

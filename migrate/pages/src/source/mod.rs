@@ -272,8 +272,9 @@ impl Source {
             let result = if self.members.len() >= MAX_PROCESSES || self.next_process == u16::MAX {
                 Err(SourceError::TooMany)
             } else {
-                // One that is traced, as stubs are, cannot be visited.
-                let is_traced = mosix_sys::procfs::status(*pid).is_ok_and(|status| status.tracer != 0);
+                // One that is traced, as stubs are, cannot be visited, unless its tracer lends it.
+                let is_traced =
+                    mosix_sys::procfs::status(*pid).is_ok_and(|it| it.tracer != 0 && !mosix_sys::guest_tracer::is_one(it.tracer));
                 let track = if is_traced { Some(Kind::Content) } else { track };
                 Member::start(*pid, self.next_process, track, self.options.take, self.far.get(pid).cloned())
             };

@@ -11,8 +11,8 @@ use mosix_protocol::shared_memory::{Kind, PAGE_BYTES, StandIn};
 use mosix_sys::procfs;
 use mosix_sys::userfaultfd::{self, Event};
 
-use super::thread::{Thread, cpu_of};
-use super::{Link, Pause, arrays};
+use super::thread::{self, Registers, cpu_of};
+use super::{Link, arrays};
 use crate::emulator::{self, Code, Cpu, Run};
 
 /// A fault that cannot be served at present is repeated after this long.
@@ -22,6 +22,10 @@ const MAX_ATTEMPTS: usize = 4;
 
 /// What the supervisor does for an access.
 pub trait Surroundings {
+    /// Stops a thread, which no dump can take until [`Self::resume`]. `None`: that is impossible now, or it has left its fault.
+    fn stop(&mut self, tid: i32) -> Option<Registers>;
+    /// Lets that thread go on, with these registers or its own.
+    fn resume(&mut self, registers: Option<Registers>);
     /// Whether home has all that the guest had written to pipes, sockets and its terminal when this thread first asked. Waits only briefly.
     fn has_output_arrived(&mut self, tid: i32) -> bool;
     /// Whether the thread waits to go home.
@@ -102,12 +106,10 @@ impl Faults {
         }
         let mut children = Vec::new();
         for (space, _) in self.spaces.iter_mut().zip(is_ready).filter(|(_, is_ready)| **is_ready) {
-            // Before the read: a fault that was read before a dump may belong to a thread that has been copied since.
-            let no_dump = Pause::exclude();
             match userfaultfd::next_event(space.uffd.as_fd())? {
                 Some(Event::Fault { page, thread, is_write }) => {
                     let mut access = Accessor { cells: &mut self.cells, link, surroundings };
-                    if no_dump.is_none() || !space.serve(thread, page, is_write, &mut access)? {
+                    if !space.serve(thread, page, is_write, &mut access)? {
                         space.deferred.push(page);
                         self.due.get_or_insert(Instant::now() + RETRY_DELAY);
                     }
@@ -169,30 +171,30 @@ struct Accessor<'a, S> {
 
 impl<S: Surroundings> Accessor<'_, S> {
     fn emulate(&mut self, tid: i32, address: u64, page: &Page) -> io::Result<Outcome> {
-        let thread = match Thread::stop(tid, || ()) {
-            Ok(thread) => thread,
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(Outcome::Released),
-            Err(_) => return Ok(Outcome::Deferred),
-        };
-        // From here on, an error of ptrace(2) means that the thread was killed.
-        let Ok(Some(registers)) = thread.registers() else { return Ok(Outcome::Released) };
-        let (mut cpu, (start, bytes)) = (cpu_of(registers), thread.code(registers.rip));
+        let Some(mut registers) = self.surroundings.stop(tid) else { return Ok(Outcome::Deferred) };
+        let outcome = self.advance(tid, &mut registers, address, page)?;
+        self.surroundings.resume(outcome.is_none().then_some(registers));
+        Ok(outcome.unwrap_or(Outcome::Released))
+    }
+
+    /// Makes the access of a stopped thread. `None`: its `registers` are those behind the instruction.
+    fn advance(&mut self, tid: i32, registers: &mut Registers, address: u64, page: &Page) -> io::Result<Option<Outcome>> {
+        let (mut cpu, (start, bytes)) = (cpu_of(registers.general), thread::code(tid, registers.general.rip));
         let code = Code { start, bytes: &bytes };
         let Some(access) = emulator::access(&cpu, code).filter(|access| (address..address + PAGE_BYTES).contains(&access.cell)) else {
-            return Ok(Outcome::Unsupported(cpu.rip));
+            return Ok(Some(Outcome::Unsupported(cpu.rip)));
         };
-        let Ok(vector) = access.vector.map(|number| thread.vector(number)).transpose() else { return Ok(Outcome::Released) };
-        cpu.vector = vector.unwrap_or(0);
+        cpu.vector = access.vector.map_or(0, |number| registers.vector(number));
         let place = (page.object, (page.offset + access.cell - address) as u32);
         let run = match self.run_at_home(tid, &cpu, |contents| emulator::run(&cpu, code, access.cell, contents), place, page.kind)? {
             Ok(run) => run,
-            Err(outcome) => return Ok(outcome),
+            Err(outcome) => return Ok(Some(outcome)),
         };
         if let Some(number) = access.vector.filter(|_| run.cpu.vector != cpu.vector) {
-            let _ = thread.set_vector(number, run.cpu.vector);
+            registers.set_vector(number, run.cpu.vector);
         }
-        let _ = thread.set_registers(registers, &run.cpu);
-        Ok(Outcome::Released)
+        registers.set_general(&run.cpu);
+        Ok(None)
     }
 
     /// Repeats `run` until home confirms the contents that it has assumed.

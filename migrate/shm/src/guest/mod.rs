@@ -1,11 +1,10 @@
 //! The guest's end, which runs in the agent's supervisor.
 //!
-//! [`arm`] makes each access to a stand-in fault. [`Faults`] emulates these accesses, by a [`Link`] to home. [`Pause`] keeps that apart from a dump.
+//! [`arm`] makes each access to a stand-in fault. [`Faults`] emulates these accesses, by a [`Link`] to home.
 
 mod arrays;
 mod faults;
 mod link;
-mod pause;
 mod thread;
 
 use std::io;
@@ -17,8 +16,7 @@ use mosix_sys::{Stopped, VisitError, userfaultfd};
 pub use arrays::trap as trap_array;
 pub use faults::{Faults, Surroundings};
 pub use link::Link;
-pub use pause::Pause;
-pub use thread::restart_call;
+pub use thread::Registers;
 
 /// Registers the stand-ins that the stopped process `pid` has at these addresses with a new userfaultfd.
 ///

@@ -43,7 +43,7 @@ const FREQUENT_CALLS: &[(i64, &[usize])] = &[
     (libc::SYS_sched_yield, &[]),
     (libc::SYS_rt_sigreturn, &[]),
     (libc::SYS_restart_syscall, &[]),
-    // The thread of a recalled call waits in it, with the arguments of that call.
+    // A parked thread waits in it, with the arguments of its own call.
     (libc::SYS_pause, &[]),
     (libc::SYS_exit, &[]),
     (libc::SYS_exit_group, &[]),
@@ -129,7 +129,7 @@ fn hold_within(argument: usize, ranges: &[Range<u64>]) -> Vec<Instruction> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{away, interpreter};
+    use super::super::away;
     use super::*;
 
     const SEMAPHORE: u64 = 0x7f00_0000_1000;
@@ -138,7 +138,7 @@ mod tests {
 
     fn is_held(number: i64, first: u64, second: u64) -> bool {
         let program = with_home_memory(&away(), &[SEMAPHORE..SEMAPHORE + 4096, 0x1000..0x2000], &[VALUES]);
-        interpreter::holds_with(&program, NATIVE_ARCH, number as u32, 0, [first, second, 0, 0, 0, 0])
+        mosix_sys::seccomp::evaluate(&program, NATIVE_ARCH, number as u32, [first, second, 0, 0, 0, 0]).unwrap() == HOLD.3
     }
 
     #[test]

@@ -1,9 +1,8 @@
-//! Tells a guest's C library which device and inode numbers a served file has at home.
+//! Tells a guest's supervisor which device and inode numbers a served file has at home.
 //!
-//! FUSE cannot set `st_dev`, and needs inode numbers that are unique across all of home's file systems. So code in the guest corrects the results of
-//! stat(2) (`mosix_attributes::file_identity`). Most files need only the device number of home's root directory. The others are marked by an
-//! `st_blksize` other than [`PLAIN_BLOCK_BYTES`], and the code asks for their numbers by an extended attribute of its root directory. The code then
-//! replaces the mark by home's block size.
+//! FUSE cannot set `st_dev`, and needs inode numbers that are unique across all of home's file systems. So the supervisor corrects the results of
+//! stat(2). Most files need only the device number of home's root directory. The others are marked by an `st_blksize` other than
+//! [`PLAIN_BLOCK_BYTES`], and the supervisor asks for their [`numbers_at_home`]. It then replaces the mark by home's block size.
 
 use std::ffi::CStr;
 use std::io;
@@ -19,15 +18,14 @@ use crate::trees::protocol::{Attributes, Call, Value};
 /// The mark of a file that has home's inode number, is on the device of home's root directory, and has the usual block size.
 pub const PLAIN_BLOCK_BYTES: u32 = 64 << 10;
 /// The mark of any other file is its block size, shifted left by this.
-pub const MARK_SHIFT: u32 = 5;
+const MARK_SHIFT: u32 = 5;
 const USUAL_BLOCK_BYTES: u32 = 4096;
-/// Beginning of the attribute for one file. Its `st_ino` follows, as 16 letters from `a` to `p`, the lowest 4 bits first. The value is three 64-bit
-/// words: `st_dev`, `st_ino`, and the device as in `struct statx`. Processes keep the code that asks for it across upgrades.
-pub const FILE_ATTRIBUTE: &[u8; 16] = b"user.mosix.file.";
+/// Beginning of the attribute for one file. Its `st_ino` follows. The value is two 64-bit words: `st_dev` and `st_ino` at home.
+const FILE_ATTRIBUTE: &str = "trusted.mosix.file.";
 /// The attribute whose value is 64-bit words: the device of home's root directory, then pairs of a device of this node and the same at home.
 const DEVICES_ATTRIBUTE: &str = "trusted.mosix.devices";
 /// Maximum number of these pairs.
-pub const MAX_DIRECT_DEVICES: usize = 15;
+const MAX_DIRECT_DEVICES: usize = 15;
 /// The attribute of every served file whose value is home's `struct statfs`. The kernel checks no permission for a name in `system`.
 pub const FILE_SYSTEM_ATTRIBUTE: &CStr = c"system.mosix.statfs";
 
@@ -50,10 +48,12 @@ pub fn devices_of(pid: i32) -> Vec<(u64, u64)> {
     ask().unwrap_or_default()
 }
 
-/// A device number as the two 32-bit fields of `struct statx`.
+/// Device and inode at home of the file with the inode number `node` in the caller's served root directory. Home is not asked.
 #[must_use]
-pub fn as_in_statx(device: u64) -> u64 {
-    u64::from(libc::major(device)) | u64::from(libc::minor(device)) << 32
+pub fn numbers_at_home(node: u64) -> Option<(u64, u64)> {
+    let mut words = [[0; 8]; 2];
+    let length = rustix::fs::getxattr("/", format!("{FILE_ATTRIBUTE}{node}"), words.as_flattened_mut()).ok()?;
+    (length == size_of_val(&words)).then(|| words.map(u64::from_le_bytes).into())
 }
 
 /// The block size for which a mark stands.
@@ -104,17 +104,12 @@ impl Guest {
             let pairs = direct.iter().take(MAX_DIRECT_DEVICES).flat_map(|(own, homes)| [*own, *homes]);
             [*ROOT_DEVICE.get()?].into_iter().chain(pairs).collect()
         } else {
-            let node = node_in(name.strip_prefix(FILE_ATTRIBUTE)?)?;
+            let node = str::from_utf8(name).ok()?.strip_prefix(FILE_ATTRIBUTE)?.parse().ok()?;
             let inode = lock(&self.names).place(node)?.inode;
-            vec![inode.device, inode.number, as_in_statx(inode.device)]
+            vec![inode.device, inode.number]
         };
         Some(words.into_iter().flat_map(u64::to_le_bytes).collect())
     }
-}
-
-fn node_in(letters: &[u8]) -> Option<u64> {
-    let letters: &[u8; 16] = letters.try_into().ok()?;
-    letters.iter().try_rfold(0, |node, letter| Some(node << 4 | u64::from(letter.checked_sub(b'a').filter(|bits| *bits < 16)?)))
 }
 
 #[cfg(test)]
@@ -127,11 +122,5 @@ mod tests {
             assert_eq!([true, false].map(|is_plain| block_bytes_at_home(mark(bytes, is_plain))), [bytes; 2]);
         }
         assert!((0..32).all(|bits| mark(1 << bits, false) != PLAIN_BLOCK_BYTES) && mark(4096, true) == PLAIN_BLOCK_BYTES);
-    }
-
-    #[test]
-    fn a_node_is_spelled_with_its_lowest_bits_first() {
-        assert_eq!(node_in(b"cbaaaaaaaaaaaaai"), Some(1 << 63 | 0x12));
-        assert_eq!((node_in(b"cb"), node_in(b"qaaaaaaaaaaaaaaa")), (None, None));
     }
 }

@@ -11,7 +11,7 @@ use crate::trees::protocol::User;
 /// wait for a blocked write.
 const SIZE_PREFIX: &str = "trusted.mosix.pipe-size.";
 
-/// `st_blocks` of a served pipe, which no real file has. `mosix_attributes::file_identity` gives such a file the type of a pipe.
+/// `st_blocks` of a served pipe, which no real file has. The guest's supervisor gives such a file the type of a pipe.
 pub const PIPE_BLOCKS: u64 = u64::MAX - 1;
 
 /// Asks neither the server nor home.

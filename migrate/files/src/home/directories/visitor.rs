@@ -2,17 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::mem::offset_of;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mosix_sys::sys::{fd_of, read_memory, write_memory};
-use mosix_sys::{Stopped, Threads, VisitError, procfs, visit_blocked};
+use mosix_sys::sys::{fd_of, write_memory};
+use mosix_sys::{Stopped, Threads, VisitError, descriptors, procfs, visit_blocked};
 use rustix::fs::{SeekFrom, fcntl_getfl, fcntl_setfl, seek, tell};
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::protocol::{Lock, Owner};
 
@@ -127,9 +125,9 @@ impl Visitor {
         seek(&*file, SeekFrom::Start(tell(&old)?))?;
         fcntl_setfl(&*file, fcntl_getfl(&old)?)?;
         let pid = self.pid;
-        self.run_with_memory(move |stopped, memory| {
+        self.run(move |stopped| {
             let closes = call(stopped, libc::SYS_fcntl, &[fd as u64, libc::F_GETFD as u64])? & libc::FD_CLOEXEC as u64 != 0;
-            let new = with_spare_descriptors(pid, || pass(stopped, pid, memory, &file))?;
+            let new = descriptors::pass(stopped, pid, file.as_fd())?;
             call(stopped, libc::SYS_dup3, &[new, fd as u64, if closes { libc::O_CLOEXEC as u64 } else { 0 }])?;
             call(stopped, libc::SYS_close, &[new]).map(drop)
         })
@@ -148,46 +146,6 @@ fn call(stopped: &mut Stopped, number: libc::c_long, arguments: &[u64]) -> io::R
 
 fn write_words(pid: i32, address: u64, words: &[u64]) -> io::Result<()> {
     write_memory(pid, address, &words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<u8>>())
-}
-
-fn read_descriptor(pid: i32, address: u64) -> io::Result<u64> {
-    let mut bytes = [0; 4];
-    read_memory(pid, address, &mut bytes)?;
-    Ok(u32::from_ne_bytes(bytes).into())
-}
-
-/// Raises the process's limit of descriptors for [`pass`], as far as its hard limit allows.
-fn with_spare_descriptors<T>(pid: i32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let limits = mosix_sys::procfs::text(pid, "limits")?;
-    let hard = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_ascii_whitespace().nth(1)?.parse().ok());
-    let before = prlimit(Pid::from_raw(pid), Resource::Nofile, Rlimit { current: hard, maximum: hard });
-    let result = work();
-    if let Ok(before) = before {
-        prlimit(Pid::from_raw(pid), Resource::Nofile, before)?;
-    }
-    result
-}
-
-/// Gives the process a descriptor of `file`, over a pair of sockets that it creates. Returns its number.
-fn pass(stopped: &mut Stopped, pid: i32, memory: u64, file: &File) -> io::Result<u64> {
-    const WORD: usize = size_of::<u64>();
-    let (header, control) = (memory + 64, memory + 256);
-    call(stopped, libc::SYS_socketpair, &[libc::AF_UNIX as u64, (libc::SOCK_DGRAM | libc::SOCK_CLOEXEC) as u64, 0, memory])?;
-    let (sender, receiver) = (read_descriptor(pid, memory)?, read_descriptor(pid, memory + 4)?);
-    let socket = fd_of(pid, sender as i32)?;
-    mosix_sys::descriptors::send(socket.as_fd(), file.as_fd())?;
-    call(stopped, libc::SYS_close, &[sender])?;
-    // Without a buffer the byte is discarded.
-    let mut message = [0; size_of::<libc::msghdr>() / WORD];
-    message[offset_of!(libc::msghdr, msg_control) / WORD] = control;
-    message[offset_of!(libc::msghdr, msg_controllen) / WORD] = (size_of::<libc::cmsghdr>() + WORD) as u64;
-    write_words(pid, header, &message)?;
-    call(stopped, libc::SYS_recvmsg, &[receiver, header, libc::MSG_DONTWAIT as u64])?;
-    call(stopped, libc::SYS_close, &[receiver])?;
-    if read_descriptor(pid, control + offset_of!(libc::cmsghdr, cmsg_type) as u64)? != libc::SCM_RIGHTS as u64 {
-        return Err(io::Error::other(format!("PID {pid} cannot receive a descriptor")));
-    }
-    read_descriptor(pid, control + size_of::<libc::cmsghdr>() as u64)
 }
 
 #[cfg(test)]

@@ -1,0 +1,84 @@
+//! Composes the seccomp filter of one guest, and gives it to the guest's processes.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use mosix_criu::images::supervised;
+use mosix_eligibility::calls::filter;
+use mosix_protocol::agent::{Numbers, Placed, Setup};
+use mosix_protocol::shared_memory::Kind;
+use mosix_transfer::exec::Exec;
+
+use super::FileLayout;
+use crate::home_memory::HomeMemory;
+
+/// In the image directory: the program. CRIU restores a polled io_uring only if this exists (patch 0051).
+const FILE: &str = "guest-filter";
+/// `BPF_MAXINSNS` instructions.
+const MAX_BYTES: usize = 4096 * 8;
+
+/// What the filter depends on, besides the set-up.
+pub(super) struct Needs<'a> {
+    pub(super) is_home: bool,
+    pub(super) files: &'a FileLayout,
+    /// The guest's processes.
+    pub(super) pids: &'a [i32],
+    /// Their served files.
+    pub(super) placed: &'a [Placed],
+    pub(super) memory: &'a HomeMemory,
+    /// The guest must not load code beyond its baseline.
+    pub(super) checks_code: bool,
+}
+
+fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_code }: Needs<'_>) -> Vec<u8> {
+    let has_network = setup.network.is_some();
+    let program = filter::with_deadlines(&match (is_home, has_network) {
+        (false, _) => filter::away(),
+        (true, true) => filter::at_home(),
+        (true, false) => filter::only_signals(),
+    });
+    let Numbers { first, count } = setup.numbers;
+    // A process group whose leader was forked here has no members outside the guest; those that have left have placeholders.
+    let end = first.saturating_add(count);
+    let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
+    let program = filter::with_exemptions(&program, &own, has_network);
+    let has_other_devices = files.checks_paths || !placed.is_empty();
+    let program = filter::with_preparations(&program, has_other_devices, &shared_descriptors(&files.shared, placed));
+    let program =
+        if has_other_devices { filter::with_calls(&program, &[&filter::STAT_CALLS[..], &filter::STATFS_CALLS].concat()) } else { program };
+    let program = if files.checks_paths { filter::with_calls(&program, &filter::LOOKUP_CALLS) } else { program };
+    let pipes = shared_descriptors(&files.pipes, placed);
+    let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
+    let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
+    if checks_code { filter::with_code_mappings(&program) } else { program }
+}
+
+/// The file descriptors of the `shared` files, and those that programs commonly make duplicates of them.
+fn shared_descriptors(shared: &[(u16, i32)], placed: &[Placed]) -> Vec<i32> {
+    let mut fds = BTreeSet::new();
+    for (file, access) in shared {
+        fds.extend(placed.iter().filter(|placed| placed.file == *file).map(|placed| placed.fd));
+        fds.extend((*access != libc::O_WRONLY).then_some(libc::STDIN_FILENO));
+        fds.extend([libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| *access != libc::O_RDONLY));
+    }
+    fds.into_iter().collect()
+}
+
+/// Adds the filter to the complete images.
+pub(super) fn add_to_images(setup: &Setup, needs: Needs<'_>) -> Result<()> {
+    let (program, dir) = (compose(setup, needs), Path::new(&setup.images_dir));
+    ensure!(program.len() <= MAX_BYTES, "the process has too many semaphores for a seccomp filter");
+    std::fs::write(dir.join(FILE), &program).context("cannot write to the image directory")?;
+    ensure!(
+        Exec::is_in(dir) || supervised::add_filter(dir, &program)?,
+        "the seccomp filter of the process forbids pause(2), in which a guest waits for its next move"
+    );
+    Ok(())
+}
+
+/// For a placed job that is about to execute its program: installs the filter as CRIU would.
+pub(crate) fn install(images_dir: &Path) -> Result<()> {
+    let program = std::fs::read(images_dir.join(FILE)).context("the guest has no supervisor of system calls")?;
+    mosix_sys::sys::install_seccomp_filter(&program).context("cannot install the guest's seccomp filter")
+}

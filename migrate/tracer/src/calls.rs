@@ -1,0 +1,226 @@
+//! If a stop has ended the call of a thread, the kernel is told to make that again, and the tracer sees to its timeout and mask.
+
+use std::io;
+use std::time::Duration;
+
+use libc::user_regs_struct;
+use mosix_sys::tracee::SYSCALL;
+use mosix_sys::{sys, waits as kernel_waits};
+use nix::time::ClockId;
+use serde::{Deserialize, Serialize};
+
+use crate::waits::{Mask, Timeout, milliseconds};
+use crate::{Call, Restart};
+
+pub(crate) const EINTR: i64 = -(libc::EINTR as i64);
+/// The kernel continues the call by restart_syscall(2), with state that no dump can read.
+const ERESTART_RESTARTBLOCK: i64 = -516;
+/// Distance below the stack pointer of a new timeout: the red zone, and a `timespec`.
+const SCRATCH_BYTES: u64 = 128 + 16;
+
+/// Whether the kernel replaces this result before the program sees it.
+pub(crate) fn is_restart(result: i64) -> bool {
+    (ERESTART_RESTARTBLOCK..=Restart::IfWanted as i64).contains(&result)
+}
+
+/// The registers that a call uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub(crate) rip: u64,
+    pub(crate) rax: u64,
+    pub(crate) orig_rax: u64,
+    pub(crate) rcx: u64,
+    pub(crate) r11: u64,
+    arguments: [u64; 6],
+}
+
+impl Position {
+    pub(crate) fn of(registers: &user_regs_struct) -> Self {
+        let user_regs_struct { rip, rax, orig_rax, rcx, r11, .. } = *registers;
+        Self { rip, rax, orig_rax, rcx, r11, arguments: call_in(registers).arguments }
+    }
+
+    pub(crate) fn apply(self, tid: i32) -> io::Result<()> {
+        let Self { rip, rax, orig_rax, rcx, r11, arguments: [rdi, rsi, rdx, r10, r8, r9] } = self;
+        sys::set_registers(tid, user_regs_struct { rip, rax, orig_rax, rcx, r11, rdi, rsi, rdx, r10, r8, r9, ..sys::registers(tid)? })
+    }
+}
+
+/// A call with a relative timeout.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Wait {
+    call: Call,
+    /// By `CLOCK_MONOTONIC`.
+    deadline: Duration,
+}
+
+/// A call that the kernel is about to make again. The thread has run no instruction since it was interrupted.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Interrupted {
+    position: Position,
+    /// The thread's own mask, while it also blocks what the call blocks.
+    own_mask: Option<u64>,
+}
+
+/// What the tracer knows of a thread's current call.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Calls {
+    /// The last timed wait that it has begun.
+    wait: Option<Wait>,
+    interrupted: Option<Interrupted>,
+    /// The index and the value of an argument that is replaced until the call returns.
+    #[serde(skip)]
+    replaced: Option<(usize, u64)>,
+}
+
+impl Calls {
+    /// Whether the thread must stop at its next entry to or exit from a call.
+    pub(crate) fn needs_stop(&self) -> bool {
+        self.interrupted.is_some() || self.replaced.is_some()
+    }
+
+    /// The number of the call that the thread is about to make again.
+    pub(crate) fn interrupted(&self) -> Option<i64> {
+        self.interrupted.map(|it| it.position.orig_rax.cast_signed())
+    }
+
+    /// The rest of that call's timeout.
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        Some(self.interrupted.and(self.wait)?.deadline.saturating_sub(now().ok()?))
+    }
+
+    /// The thread's own mask, if it blocks more until it makes that call.
+    pub(crate) fn own_mask(&self) -> Option<u64> {
+        self.interrupted?.own_mask
+    }
+
+    /// At the filter's stop of a call that is not to run: gives it its own arguments again.
+    pub(crate) fn cancel(&mut self, tid: i32) -> io::Result<()> {
+        self.replaced.take().map_or(Ok(()), |(index, value)| set_argument(tid, index, value))
+    }
+
+    /// At the filter's stop.
+    pub(crate) fn note(&mut self, tid: i32, call: Call) -> io::Result<()> {
+        if self.replaced.is_none() {
+            self.wait = begin(tid, call, None)?;
+        }
+        Ok(())
+    }
+
+    /// At a stop that the program must not notice: the tracer's own, that of job control, or that for an ignored signal.
+    pub(crate) fn hide_stop(&mut self, tid: i32) -> io::Result<()> {
+        if let Some(interrupted) = self.interrupted {
+            // The kernel may have stepped back to the instruction. A handler must still end the call.
+            return interrupted.position.apply(tid);
+        }
+        let mut registers = sys::registers(tid)?;
+        let (mut call, result) = (call_in(&registers), registers.rax.cast_signed());
+        if call.number < 0 || !(result == EINTR || is_restart(result)) || !follows_syscall(tid, &registers) {
+            return kernel_waits::repeat(tid);
+        }
+        if call.number == libc::SYS_restart_syscall {
+            let noted = self.wait.map(|wait| wait.call).filter(|noted| Call { number: noted.number, ..call } == *noted);
+            // Without the number, the kernel still continues the call as long as nobody dumps the thread.
+            let Some(number) = noted.map(|noted| noted.number).or(call.unnoted_original()) else { return Ok(()) };
+            call.number = number;
+        }
+        if result == EINTR && !kernel_waits::can_be_repeated(call.number, [registers.rdi, registers.rsi, registers.rdx, registers.r10]) {
+            return Ok(());
+        }
+        if self.wait.is_none_or(|wait| wait.call != call) {
+            self.wait = begin(tid, call, call.remainder())?;
+        }
+        if [EINTR, ERESTART_RESTARTBLOCK].contains(&result) {
+            (registers.orig_rax, registers.rax) = (call.number.cast_unsigned(), (Restart::IfUnhandled as i64).cast_unsigned());
+            sys::set_registers(tid, registers)?;
+        }
+        let mut own_mask = None;
+        if let Some(mask) = mask_of(tid, &call) {
+            let own = *own_mask.insert(sys::blocked(tid)?);
+            sys::set_blocked(tid, own | mask)?;
+        }
+        self.interrupted = Some(Interrupted { position: Position::of(&registers), own_mask });
+        Ok(())
+    }
+
+    /// Before a signal handler runs, which ends or restarts the call as the kernel sees fit.
+    pub(crate) fn before_handler(&mut self, tid: i32) -> io::Result<()> {
+        let Some(interrupted) = self.interrupted.take() else { return Ok(()) };
+        interrupted.position.apply(tid)?;
+        interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))
+    }
+
+    /// At the entry to or the exit from a call. Returns whether it is an exit.
+    pub(crate) fn at_call(&mut self, tid: i32) -> io::Result<bool> {
+        let Some(interrupted) = self.interrupted.take() else {
+            return self.cancel(tid).map(|()| true);
+        };
+        interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))?;
+        let Some((wait, timeout)) = self.wait.and_then(|wait| Some((wait, wait.call.timeout()?))) else { return Ok(false) };
+        let left = wait.deadline.saturating_sub(now()?);
+        let (index, value) = match timeout {
+            Timeout::Milliseconds(index) => (index, milliseconds(left)),
+            // The program's own may be in use for other calls.
+            Timeout::Timespec(index) => {
+                let address = sys::registers(tid)?.rsp.wrapping_sub(SCRATCH_BYTES);
+                let timespec = [left.as_secs(), left.subsec_nanos().into()].map(u64::to_ne_bytes);
+                if sys::write_memory(tid, address, timespec.as_flattened()).is_err() {
+                    // Its stack is full, so it waits longer.
+                    return Ok(false);
+                }
+                (index, address)
+            }
+        };
+        self.replaced = Some((index, wait.call.arguments[index]));
+        set_argument(tid, index, value).map(|()| false)
+    }
+}
+
+/// The wait that a call begins now, for its timeout or else for the time at `remainder`. `None` if it has no valid timeout.
+fn begin(tid: i32, call: Call, remainder: Option<u64>) -> io::Result<Option<Wait>> {
+    let timespec = |address| {
+        let [seconds, nanoseconds] = read_words(tid, address)?;
+        Some(Duration::new(seconds, u32::try_from(nanoseconds).ok().filter(|part| *part < 1_000_000_000)?))
+    };
+    let length = call.timeout().and_then(|timeout| match timeout {
+        Timeout::Milliseconds(index) => Some(Duration::from_millis((call.arguments[index] as u32).into())),
+        Timeout::Timespec(index) => timespec(remainder.unwrap_or(call.arguments[index])),
+    });
+    let Some(length) = length else { return Ok(None) };
+    Ok(now()?.checked_add(length).map(|deadline| Wait { call, deadline }))
+}
+
+fn mask_of(tid: i32, call: &Call) -> Option<u64> {
+    let word = |address| read_words(tid, address).map(|[word]| word);
+    match call.mask()? {
+        Mask::At(address) => word(address),
+        Mask::Behind(address) => word(word(address)?),
+    }
+}
+
+fn now() -> io::Result<Duration> {
+    Ok(ClockId::CLOCK_MONOTONIC.now()?.into())
+}
+
+pub(crate) fn call_in(registers: &user_regs_struct) -> Call {
+    let user_regs_struct { orig_rax, rdi, rsi, rdx, r10, r8, r9, rip, .. } = *registers;
+    Call { number: orig_rax.cast_signed(), arguments: [rdi, rsi, rdx, r10, r8, r9], address: rip }
+}
+
+fn set_argument(tid: i32, index: usize, value: u64) -> io::Result<()> {
+    let mut all = sys::registers(tid)?;
+    *[&mut all.rdi, &mut all.rsi, &mut all.rdx, &mut all.r10, &mut all.r8, &mut all.r9][index] = value;
+    sys::set_registers(tid, all)
+}
+
+/// Whether the instruction before the next one is `syscall`. Calls by `int 0x80` have other numbers.
+pub(crate) fn follows_syscall(tid: i32, registers: &user_regs_struct) -> bool {
+    let mut bytes = [0; SYSCALL.len()];
+    sys::read_memory(tid, registers.rip.wrapping_sub(SYSCALL.len() as u64), &mut bytes).is_ok() && bytes == SYSCALL
+}
+
+pub(crate) fn read_words<const COUNT: usize>(tid: i32, address: u64) -> Option<[u64; COUNT]> {
+    let mut words = [[0; 8]; COUNT];
+    let length = sys::read_memory(tid, address, words.as_flattened_mut()).ok()?;
+    (length == 8 * COUNT).then(|| words.map(u64::from_ne_bytes))
+}
