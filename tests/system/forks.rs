@@ -238,67 +238,6 @@ fn lab_groups_and_daemons_started_away_are_such_at_home() {
 }
 
 #[test]
-fn lab_a_number_that_is_taken_at_home_is_left_to_its_owner() {
-    with_taken_pid("taken", false);
-}
-
-#[test]
-fn lab_a_process_gets_its_stub_when_its_pid_is_free_at_home() {
-    with_taken_pid("freed", true);
-}
-
-fn is_child(bed: &Bed, pid: i32, parent: i32) -> Result<(), String> {
-    let found = at_home(bed, &format!("ps -o ppid= -p {pid}")).1;
-    if found.trim() == parent.to_string() { Ok(()) } else { Err(found) }
-}
-
-/// A guest's child gets a PID that is in use at home. If `is_freed`, the process at home exits first.
-fn with_taken_pid(name: &str, is_freed: bool) {
-    let Some(bed) = Bed::boot(name, 2, false) else { return };
-    let mut shell = Shell::start(&bed, "taken", "sh");
-    let root = shell.ask_number("echo $$");
-    bed.must_move(root, "node2");
-    let first = shell.ask_number("sleep 1000 & echo $!");
-    // The next but one is somebody else's at home.
-    let owner = first + 2;
-    // The counter is set back at once, or new threads of home's daemons would take the following numbers. The owner is another user, or
-    // the guest might see it in time and skip its number.
-    let script = r#"counter=/proc/sys/kernel/ns_last_pid; last=$(cat $counter)
-        until [ "$!" = "$1" ]; do
-            [ -z "$!" ] || kill $!
-            echo $(($1 - 1)) >$counter; setpriv --reuid 1234 sleep 1000 & echo $last >$counter
-        done
-        : >"$2"; wait"#;
-    let taken = bed.file("taken");
-    let mut other = bed.start(bed.script("owner", script, &[Path::new(&owner.to_string()), &taken]));
-    eventually("the number is taken", || if taken.exists() { Ok(()) } else { Err("not yet".into()) });
-    let [others_parent, ..] = family(&bed, owner);
-    let jobs: Vec<i32> = (0..3).map(|_| shell.ask_number("sleep 1000 & echo $!")).collect();
-    assert_eq!(jobs, [first + 1, first + 2, first + 3]);
-    for job in [first, jobs[0], jobs[2]] {
-        assert_eq!(family(&bed, job)[0], root);
-    }
-    assert_eq!(family(&bed, owner)[0], others_parent);
-    if is_freed {
-        bed.signal(owner, "TERM");
-        eventually("it gets a stub", || is_child(&bed, owner, root));
-    } else {
-        // It has not this one's end, nor this one its.
-        assert_eq!(shell.ask_number(&format!("kill {owner}; wait {owner}; echo $?")), 143);
-        assert!(is_at_home(&bed, owner));
-    }
-    bed.signal(owner, "TERM");
-    assert!(!is_freed || shell.ask_number(&format!("wait {owner}; echo $?")) == 143);
-    assert!(bed::status(&mut other).success());
-    for job in [first, jobs[0], jobs[2]] {
-        bed.signal(job, "TERM");
-        assert_eq!(shell.ask_number(&format!("wait {job}; echo $?")), 143);
-    }
-    shell.finish();
-    bed.assert_nothing_left();
-}
-
-#[test]
 fn lab_a_thousand_short_children_leave_nothing_at_home() {
     let Some(bed) = Bed::borrow("short") else { return };
     bed.throttle();

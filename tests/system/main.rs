@@ -56,6 +56,7 @@ mod home_view;
 mod homecoming;
 mod hostile;
 mod identity;
+mod ids;
 mod images;
 mod in_progress;
 mod interrupted;

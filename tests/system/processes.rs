@@ -23,9 +23,9 @@ fn stat(pid: i32) -> Option<(char, i32, String)> {
     Some((state, fields.next()?.parse().ok()?, left.split_once('(')?.1.to_owned()))
 }
 
-/// State letter of a living process.
+/// State letter of a living process. A guest that job control has stopped is `T`, although it has a tracer.
 pub(crate) fn state(pid: i32) -> Option<char> {
-    stat(pid).map(|(state, ..)| state)
+    stat(pid).map(|(state, ..)| if state == 't' && mosix_sys::guest_tracer::is_stopped(pid) == Some(true) { 'T' } else { state })
 }
 
 /// PID 1 of a process's namespace, if that is an ancestor.

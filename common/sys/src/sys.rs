@@ -376,6 +376,13 @@ pub fn pidfd_open(pid: pid_t) -> io::Result<OwnedFd> {
     Ok(rustix::process::pidfd_open(Pid::from_raw(pid.max(0)).ok_or(Errno::INVAL)?, PidfdFlags::empty())?)
 }
 
+/// Whether the process of a pidfd is not even a zombie any more.
+pub fn is_reaped(pidfd: &OwnedFd) -> bool {
+    // SAFETY: no memory is involved; the signal 0 is not sent.
+    let result = check(unsafe { libc::syscall(libc::SYS_pidfd_send_signal, std::os::fd::AsRawFd::as_raw_fd(pidfd), 0, 0usize, 0) });
+    result.is_err_and(|error| error.raw_os_error() == Some(libc::ESRCH))
+}
+
 /// Duplicates descriptor `fd` of process `pid`; both refer to the same open file description (`pidfd_getfd(2)`).
 pub fn fd_of(pid: pid_t, fd: c_int) -> io::Result<OwnedFd> {
     if pid != crate::fd_table::own() {

@@ -65,7 +65,6 @@ pub fn wait_stop(pid: i32, deadline: Instant, dying: &mut Vec<i32>, doing: &'sta
         if let Some((_, stop)) = sys::wait(pid, false).map_err(os("waitpid"))? {
             return Ok(stop);
         }
-        dying.retain(|tid| matches!(sys::wait(*tid, false), Ok(None)));
         if Instant::now() > deadline {
             return Err(Failure::Timeout(doing));
         }
@@ -73,6 +72,7 @@ pub fn wait_stop(pid: i32, deadline: Instant, dying: &mut Vec<i32>, doing: &'sta
         if polls < EAGER_POLLS {
             std::thread::yield_now();
         } else {
+            dying.retain(|tid| sys::peek(*tid).is_ok_and(|found| !matches!(found, Some((_, true))) || sys::wait(*tid, false).is_err()));
             std::thread::sleep(POLL_PAUSE);
         }
     }
@@ -116,33 +116,8 @@ impl Injector {
     /// # Errors
     /// The tracee died, or did not get through the call by the deadline.
     pub fn call(&mut self, number: libc::c_long, args: &[u64]) -> Result<io::Result<u64>, Failure> {
-        self.call_after(number, args, || ())
-    }
-
-    /// As [`Self::call`]; `at_entry` runs while the tracee is stopped at the entry of the call, so that next to nothing can come in between.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
-    pub fn call_after(&mut self, number: libc::c_long, args: &[u64], at_entry: impl FnOnce()) -> Result<io::Result<u64>, Failure> {
-        self.call_around(number, args, at_entry, |()| ())
-    }
-
-    /// As [`Self::call_after`]. `meanwhile` gets the result of `at_entry`, and runs while the tracee executes the call.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
-    pub fn call_around<T>(
-        &mut self,
-        number: libc::c_long,
-        args: &[u64],
-        at_entry: impl FnOnce() -> T,
-        meanwhile: impl FnOnce(T),
-    ) -> Result<io::Result<u64>, Failure> {
         self.enter(number, args)?;
-        let entered = at_entry();
-        self.resume(0)?;
-        meanwhile(entered);
-        self.await_stop()?;
+        self.next_stop()?;
         self.result()
     }
 
@@ -225,7 +200,9 @@ impl Injector {
                 // One that a fault causes comes again and again.
                 Stop::Signal(_) if Instant::now() > self.deadline => return Err(Failure::Timeout("making it run a system call")),
                 Stop::Signal(_) => self.take_signal().and_then(|delivered| self.resume(delivered))?,
-                Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT, .. } => self.resume(0)?,
+                Stop::Event { event: libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_EXIT | libc::PTRACE_EVENT_SECCOMP, .. } => {
+                    self.resume(0)?
+                }
                 stop => return Ok(stop),
             }
         }

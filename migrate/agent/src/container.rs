@@ -97,7 +97,7 @@ impl Helper {
             let mut request = [[0; 4]; 2];
             while ours.read_exact(request.as_flattened_mut()).is_ok() {
                 let done = match request.map(i32::from_ne_bytes) {
-                    [tid, ..0] => fs::write("/proc/sys/kernel/ns_last_pid", (tid - 1).to_string()),
+                    [tid, ..0] => fs::write(crate::processes::pid_cursor::PATH, (tid - 1).to_string()),
                     [pid, fd] => mosix_sys::sys::fd_of(pid, fd)
                         .and_then(|it| mosix_sys::sys::set_socket_option(it, libc::SOL_TCP, libc::TCP_REPAIR, 0)),
                 };

@@ -36,7 +36,7 @@ pub(crate) struct Control {
     /// Taken while something was told.
     orders: VecDeque<ToAgent>,
     last_word: Instant,
-    /// Number of messages with output, its end, or a new process.
+    /// Number of messages with output, its end, or a change of a process group.
     outputs: u64,
     /// The last such number that home has echoed.
     pub(crate) echoed: u64,
@@ -131,8 +131,10 @@ impl Control {
 
     /// Returns when mosix-shim has it, or the system for it.
     pub(crate) fn tell(&mut self, message: &FromAgent) -> Result<()> {
-        self.outputs +=
-            u64::from(matches!(message, FromAgent::Data { .. } | FromAgent::Eof { .. } | FromAgent::WroteAll { .. } | FromAgent::Born(_)));
+        self.outputs += u64::from(matches!(
+            message,
+            FromAgent::Data { .. } | FromAgent::Eof { .. } | FromAgent::WroteAll { .. } | FromAgent::Regrouped { .. }
+        ));
         let bytes = encode(message)?;
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {

@@ -30,6 +30,7 @@ mod launch;
 mod migration;
 mod network;
 mod order;
+mod packets;
 mod processes;
 mod recall;
 mod sys;

@@ -104,7 +104,6 @@ impl Home {
             silence_ms: 600_000,
             images_dir: self.images.path().to_string_lossy().into_owned(),
             clocks: mosix_protocol::agent::ClockOffsets { monotonic_ns: 3_000_000_000, boottime_ns: 0 },
-            numbers: mosix_protocol::agent::Numbers { first: 20_000, count: 512 },
             supply: Supply::Images,
             network: None,
             names: Vec::new(),
@@ -190,7 +189,7 @@ impl Agent {
             match self.hear() {
                 FromAgent::Data { id: 1, bytes } => text.push_str(&String::from_utf8(bytes).unwrap()),
                 // The shell's new name and arguments, if the census took its look just then.
-                FromAgent::Changed(_) => {}
+                FromAgent::Renamed { .. } => {}
                 // It has ended since: nobody reads its input any more, which may be seen before its last output.
                 FromAgent::Eof { id: 0 } => {}
                 other => panic!("unexpected {other:?} after {text:?}"),

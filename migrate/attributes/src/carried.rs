@@ -291,7 +291,7 @@ impl Group {
 
     fn store_unpatched(&self, state: &State, processes: &[i32], dir: &Path) -> io::Result<()> {
         state.terms.store(dir)?;
-        crate::stat_times::store(processes, dir)?;
+        crate::stat_times::store(processes, &Default::default(), dir)?;
         let mut text = String::new();
         for process in processes {
             // Who has just ended needs nothing.

@@ -3,21 +3,18 @@
 //!
 //! The source records them as the processes see them; the destination's agent covers each file with one that has them.
 //!
-//! A rebuild gives a process that was started away the start time of its stub. So a guest is recalled before Java or psutil reads such a time.
+//! A process that was started away has the start time of its stub, which a rebuild keeps.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use mosix_protocol::agent::Numbers;
 use mosix_sys::procfs::Stat;
 use serde::{Deserialize, Serialize};
 
 /// In the image directory: JSON, [`Times`] by PID at home.
 const FILE: &str = "stat-times";
-/// In the image directory: JSON, the [`Numbers`] of the processes whose start times no [reader](is_reader) has seen.
-const UNREAD: &str = "unread-start-times";
 /// Numbers of fields in proc_pid_stat(5): the one behind the name, the first CPU time, and the start time.
 const STATE: usize = 3;
 const CPU: usize = 14;
@@ -33,9 +30,9 @@ pub struct Times {
 }
 
 impl Times {
-    fn of(stat: &Stat) -> Option<Self> {
+    fn of(stat: &Stat, start: Option<u64>) -> Option<Self> {
         let cpu = [stat.user_ticks()?, stat.system_ticks()?, stat.child_user_ticks()?, stat.child_system_ticks()?];
-        Some(Self { start: stat.start_ticks()?, cpu })
+        Some(Self { start: start.or(stat.start_ticks())?, cpu })
     }
 
     /// The kernel's `line` with this start time, and with these CPU times added.
@@ -53,11 +50,11 @@ impl Times {
 }
 
 /// Records the times of these stopped processes and of their parents. Does nothing unless the caller is in their PID and time namespaces: the
-/// kernel shifts each start time by the reader's clock.
+/// kernel shifts each start time by the reader's clock. `starts` replace the kernel's start times.
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn store(processes: &[i32], dir: &Path) -> io::Result<()> {
+pub fn store(processes: &[i32], starts: &BTreeMap<i32, u64>, dir: &Path) -> io::Result<()> {
     let namespaces = |pid: &str| ["pid", "time"].map(|kind| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok());
     if processes.first().is_none_or(|first| namespaces(&first.to_string()) != namespaces("self")) {
         return Ok(());
@@ -66,7 +63,8 @@ pub fn store(processes: &[i32], dir: &Path) -> io::Result<()> {
     // psutil disowns a parent that is younger than its child.
     let parents: Vec<i32> = stats.values().filter_map(Stat::ppid).filter(|parent| !stats.contains_key(parent)).collect();
     stats.extend(parents.into_iter().filter_map(|pid| Some((pid, Stat::read(pid).ok()?))));
-    let times: BTreeMap<i32, Times> = stats.iter().filter_map(|(pid, stat)| Some((*pid, Times::of(stat)?))).collect();
+    let times: BTreeMap<i32, Times> =
+        stats.iter().filter_map(|(pid, stat)| Some((*pid, Times::of(stat, starts.get(pid).copied())?))).collect();
     fs::write(dir.join(FILE), serde_json::to_vec(&times)?)
 }
 
@@ -86,20 +84,6 @@ pub fn stored(dir: &Path) -> io::Result<BTreeMap<i32, Times>> {
 pub fn is_reader(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     name.starts_with(b"_psutil_linux") || name == b"libjava.so"
-}
-
-/// Records that the start times of these processes may change.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn store_unread(numbers: Numbers, dir: &Path) -> io::Result<()> {
-    fs::write(dir.join(UNREAD), serde_json::to_vec(&numbers)?)
-}
-
-/// The record of [`store_unread`]. A guest at home makes none.
-#[must_use]
-pub fn unread(dir: &Path) -> Option<Numbers> {
-    serde_json::from_slice(&fs::read(dir.join(UNREAD)).ok()?).ok()
 }
 
 #[cfg(test)]

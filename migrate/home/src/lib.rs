@@ -48,7 +48,6 @@ use mosix_transfer::failure::classify;
 pub use network::{Holders, Link, lanes, serve_all as serve_network, socket as network_socket, steering, vouch};
 pub use processes::kills::serve as serve_kills;
 pub use processes::orphans::replace_root;
-use processes::pid_ranges::Ranges;
 use processes::process_list::Processes;
 pub use processes::settings;
 use processes::settings::Mirrors;
@@ -72,8 +71,6 @@ pub struct Home {
     pub(crate) holders: Holders,
     /// This home's process list, as shown to guests.
     processes: Processes,
-    /// Pid ranges reserved for processes that are forked remotely.
-    pub numbers: RefCell<Ranges>,
     /// Settings of stubs and of their processes.
     mirrors: Mirrors,
     /// Cached comparisons of directory trees with other nodes.
@@ -88,8 +85,8 @@ pub struct Home {
     sent: RefCell<mosix_files::node_cache::Sent>,
     /// The same for `/usr`, from its first use on.
     sent_system: RefCell<Option<mosix_files::node_cache::Sent>>,
-    /// Groups that wait in a call after which they never leave again.
-    settling: RefCell<BTreeSet<u64>>,
+    /// Groups that wait in a call which excludes a guest's tracer.
+    untraced: RefCell<BTreeSet<u64>>,
     /// Checkpoints in progress: request id and image directory, by group.
     pub saving: RefCell<BTreeMap<u64, (u64, PathBuf)>>,
 }
@@ -102,7 +99,6 @@ impl Home {
             splitting: RefCell::default(),
             holders: Holders::default(),
             processes: Processes::default(),
-            numbers: RefCell::new(Ranges::of_node(&node.config.state_dir)),
             mirrors: Mirrors::default(),
             trees: Comparisons::default(),
             recent_trees: Recent::default(),
@@ -111,7 +107,7 @@ impl Home {
             offered: Default::default(),
             sent: RefCell::default(),
             sent_system: RefCell::default(),
-            settling: RefCell::default(),
+            untraced: RefCell::default(),
             saving: RefCell::default(),
             node: node.clone(),
         }
@@ -356,17 +352,17 @@ pub async fn recall(home: &Home, stamp: MigrationId, call: mosix_protocol::agent
         migration::recall::note_failed_recall(&home.node, call.caller.unwrap_or(0), &call, why);
         return Err(why.into());
     };
-    let is_for_good = call.stay == mosix_protocol::agent::Stay::ForGood && home.settling.borrow_mut().insert(stamp.group);
+    let is_untraced = call.excludes_tracer && home.untraced.borrow_mut().insert(stamp.group);
     let result = migration::recall::recall(&deputy, call).await;
-    if is_for_good {
-        home.settling.borrow_mut().remove(&stamp.group);
+    if is_untraced {
+        home.untraced.borrow_mut().remove(&stamp.group);
     }
     result
 }
 
-/// Whether the group is being recalled for a call after which it never leaves again.
-pub fn is_recalled_for_good(home: &Home, group: u64) -> bool {
-    home.settling.borrow().contains(&group)
+/// Whether the group is being recalled for a call that excludes a guest's tracer.
+pub fn excludes_tracer(home: &Home, group: u64) -> bool {
+    home.untraced.borrow().contains(&group)
 }
 
 /// Tells home's end of the served trees that the agent with this PID is about to restore a group here. `None` if this shim does not have its deputy, or the

@@ -43,12 +43,10 @@ pub(crate) fn tree(tree: &Tree, dir: &Path, carried: &Carried) -> Result<()> {
     Ok(())
 }
 
-/// A process that was started away gets the start time of its stub. psutil and Java would take it for another process with the same PID.
+/// A process gets the start time of its stub. If it had seen another one, psutil and Java would take it for a new process with the same PID.
 fn start_times(tree: &Tree, dir: &Path) -> Result<()> {
     if tree.files.values().filter_map(|file| file.reg.as_ref()).any(|file| stat_times::is_reader(&file.name)) {
-        let unread = stat_times::unread(dir);
-        let may_be_known = |pid: i32| tree.process(pid).is_some() && !unread.is_some_and(|unread| unread.contains(pid));
-        for (pid, times) in stat_times::stored(dir)?.into_iter().filter(|(pid, _)| may_be_known(*pid)) {
+        for (pid, times) in stat_times::stored(dir)?.into_iter().filter(|(pid, _)| tree.process(*pid).is_some()) {
             let is_same = Stat::of_thread(pid, pid).is_ok_and(|stub| stub.start_ticks() == Some(times.start));
             ensure!(is_same, MoveError::transient(format!("it uses psutil or Java, and the start time of process {pid} would change")));
         }
@@ -72,15 +70,15 @@ fn has_descriptors_in_flight(dir: &Path) -> Result<bool> {
 pub(crate) fn stub(tree: &Tree, process: &Process) -> Result<()> {
     let pid = process.pid;
     family(tree, &process.item)?;
-    let status = procfs::leader_text(pid, "status")?;
-    let filters: usize = procfs::number(&status, "Seccomp_filters").unwrap_or(0);
-    let mode: i32 = procfs::number(&status, "Seccomp").unwrap_or(0);
     // CRIU lists the filters that all threads have only for the leader.
     let leader = &process.leader.thread;
     let first = tree.filters.get(leader.seccomp_filter() as usize).filter(|_| leader.seccomp_mode() == SeccompMode::Filter);
     let has_common_filters = first.is_some_and(|filter| u64::from(filter.flags()) & libc::SECCOMP_FILTER_FLAG_TSYNC != 0);
     ensure!(first.is_none() || has_common_filters, "the threads of process {pid} have different seccomp filters");
-    for core in process.cores() {
+    for (tid, core) in std::iter::once(pid).chain(process.other_threads.iter().map(|(tid, _)| *tid)).zip(process.cores()) {
+        let status = procfs::leader_text(tid, "status")?;
+        let filters: usize = procfs::number(&status, "Seccomp_filters").unwrap_or(0);
+        let mode: i32 = procfs::number(&status, "Seccomp").unwrap_or(0);
         ensure!(has_credentials(&status, &core.credentials), "process {pid} has changed its user, groups or capabilities");
         let thread = if has_common_filters { leader } else { &core.thread };
         ensure!((thread.seccomp_mode.unwrap_or(0), filters_of(tree, thread)) == (mode, filters), "process {pid} has a new seccomp filter");

@@ -35,7 +35,7 @@ const STOPPED: u32 = 3;
 pub(crate) struct Tree {
     /// Parents come before their children.
     pub(crate) processes: Vec<Process>,
-    pub(crate) zombies: Vec<(Pstree, TaskCore)>,
+    pub(crate) zombies: Vec<Pstree>,
     /// Descendants that run elsewhere, and keep their stubs.
     pub(crate) placeholders: Vec<Pstree>,
     pub(crate) files: BTreeMap<u32, File>,
@@ -82,7 +82,7 @@ impl Tree {
         for item in Records::tree(dir)? {
             let leader = core(dir, item.pid)?;
             if leader.task.task_state == DEAD {
-                tree.zombies.push((item, leader.task));
+                tree.zombies.push(item);
             } else if placeholders.contains(&item.pid.cast_signed()) {
                 tree.placeholders.push(item);
             } else {
@@ -98,6 +98,12 @@ impl Tree {
 
     pub(crate) fn regular(&self, id: u32) -> Result<&RegFile> {
         self.file(id)?.reg.as_deref().with_context(|| format!("file {id} of the images has no path"))
+    }
+
+    /// Whether it is one of the processes, zombies or placeholders.
+    pub(crate) fn contains(&self, pid: i32) -> bool {
+        let mut others = self.zombies.iter().chain(&self.placeholders);
+        self.process(pid).is_some() || others.any(|item| item.pid.cast_signed() == pid)
     }
 
     pub(crate) fn process(&self, pid: i32) -> Option<&Process> {

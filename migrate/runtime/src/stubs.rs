@@ -21,11 +21,12 @@ pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Describes a body that is to become a stub. Its events go to `signal_queue`; `signals` are those in the images, which its copy already has.
-pub fn member(pid: i32, signals: &Signals, signal_queue: Arc<SignalQueue>) -> Member {
+/// `keeps_ids` is false for a placeholder.
+pub fn member(pid: i32, signals: &Signals, keeps_ids: bool, signal_queue: Arc<SignalQueue>) -> Member {
     // Stubs discard the signals of POSIX timers (timer_create(2)) themselves.
     let swallow = signals.pending.iter().filter(|pending| pending.code != libc::SI_TIMER).map(|pending| pending.signo).collect();
     let (was_stopped, has_alarm) = (signals.is_stopped, signals.has_alarm);
-    Member { pid, swallow, was_stopped, has_alarm, on_event: Box::new(move |event| signal_queue.put(pid, event)) }
+    Member { pid, swallow, was_stopped, has_alarm, keeps_ids, on_event: Box::new(move |event| signal_queue.put(pid, event)) }
 }
 
 /// Ends a stub with the exit status of its process. If the watcher is busy, this is retried in the background; otherwise the parent would wait forever.
@@ -60,11 +61,20 @@ pub fn place_of(pid: i32, dir: &PathBuf) -> Membership {
 }
 
 /// Watches a detached stub again, with events to `signal_queue`; retries until that succeeds. False if the stub has ended. The stub is frozen
-/// alone in the temporary cgroup `dir`, and then returns to the cgroups `back`.
-pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> bool {
+/// alone in the temporary cgroup `dir`, and then returns to the cgroups `back`. For `keeps_ids` see [`member`].
+pub async fn raise(
+    watcher: &Arc<Watcher>,
+    pid: i32,
+    keeps_ids: bool,
+    dir: PathBuf,
+    signal_queue: &Arc<SignalQueue>,
+    back: &Membership,
+) -> bool {
     while !has_ended(pid) {
         let (watcher, dir, signal_queue, back) = (watcher.clone(), dir.clone(), signal_queue.clone(), back.clone());
-        match tokio::task::spawn_blocking(move || adopt(&watcher, pid, dir, &signal_queue, &back)).await {
+        match tokio::task::spawn_blocking(move || adopt(&watcher, member(pid, &Signals::default(), keeps_ids, signal_queue), dir, &back))
+            .await
+        {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => tracing::error!(pid, "cannot watch the stub of a moved process yet: {error:#}"),
             Err(error) => tracing::error!(pid, "{error}"),
@@ -74,13 +84,13 @@ pub async fn raise(watcher: &Arc<Watcher>, pid: i32, dir: PathBuf, signal_queue:
     false
 }
 
-fn adopt(watcher: &Watcher, pid: i32, dir: PathBuf, signal_queue: &Arc<SignalQueue>, back: &Membership) -> Result<()> {
+fn adopt(watcher: &Watcher, member: Member, dir: PathBuf, back: &Membership) -> Result<()> {
     let alone = Freezer::create_child(dir)?;
     let occupants =
         back.watched().map(|dir| Occupant::of(dir)).collect::<Result<Vec<_>, _>>().context("the cgroup of the process would be empty")?;
-    let signal_queue = signal_queue.clone();
+    let pid = member.pid;
     let result = alone.enter(pid).and_then(|()| alone.freeze()).context("cannot move the process into the freezer cgroup").and_then(|()| {
-        let adopted = watcher.adopt(pid, alone.dir(), &[], Box::new(move |event| signal_queue.put(pid, event)));
+        let adopted = watcher.adopt_group(vec![member], alone.dir(), Default::default());
         Ok(adopted?)
     });
     let _ = alone.thaw();

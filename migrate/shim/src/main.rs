@@ -210,7 +210,6 @@ async fn run(config: Config, identity: Identity) -> Result<()> {
     spawn_local(handover::watch(node.clone()));
     spawn_local(group_streams::serve_shared(host.clone()));
     spawn_local(members::watch(node.clone()));
-    spawn_local(keep_pids_free(home.clone()));
     spawn_local(mosix_home::settings::watch(home));
     let mut signals = Signals::listen()?;
     tracing::info!(name = node.identity.name(), "mosix-shim started");
@@ -299,14 +298,6 @@ async fn retire(host: &Rc<Host>, port: &mut Option<JoinHandle<()>>, control: &Pa
     node.is_retired.set(true);
     tracing::info!("mosix-shim was replaced, and keeps running for its remaining processes");
     Ok(())
-}
-
-/// Keeps pids free for the processes that groups start while they are away.
-async fn keep_pids_free(home: Rc<Home>) {
-    loop {
-        pace::sleep(home.node.config.period()).await;
-        home.numbers.borrow().leave_room();
-    }
 }
 
 /// Starts the first scan of `/usr`, which would take too long in a move. Nodes in containers, which see no kernel threads, usually share

@@ -47,7 +47,6 @@ pub(crate) async fn run(config: Config, identity: Identity, inherited: Inherited
     if is_in_job {
         outsiders::watch(output);
         // Each PID namespace has its own cursor.
-        spawn_local(crate::keep_pids_free(home.clone()));
     }
     let (commands, orders) = mpsc::unbounded_channel();
     let pid = std::process::id() as i32;

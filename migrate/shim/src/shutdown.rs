@@ -134,7 +134,6 @@ async fn evict_while(host: &Host, needed: impl Fn() -> bool) {
         if asked.is_none_or(|at| at.elapsed() > EVICT_INTERVAL) {
             asked = Some(Instant::now());
             evict_all(host, &format!("{} is stopping", host.node.identity.name()));
-            host.home.numbers.borrow().leave_room();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

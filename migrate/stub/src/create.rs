@@ -31,6 +31,8 @@ pub(crate) fn is_stop_signal(signal: i32) -> bool {
 #[derive(Debug)]
 pub(crate) struct Made {
     pub(crate) pid: i32,
+    /// Its parked threads.
+    pub(crate) threads: Vec<i32>,
     /// Signal by which it was stopped (job control) when it was frozen.
     pub(crate) stopped_by: Option<i32>,
     /// Signals that arrived while it was worked on.
@@ -44,7 +46,7 @@ pub(crate) fn make_stubs(
     pids: &[i32],
     freezer: &Cgroup,
     kept: &KeptMemory,
-    known: &dyn Fn(i32) -> bool,
+    (known, keeps_ids): (&dyn Fn(i32) -> bool, &dyn Fn(i32) -> bool),
     deadline: Instant,
     made: &mut Vec<Made>,
 ) -> Result<(), AdoptError> {
@@ -65,7 +67,7 @@ pub(crate) fn make_stubs(
             body.prepare(deadline).map_err(at(body.pid))?;
         }
         while let Some(body) = bodies.first_mut() {
-            made.push(body.become_stub(kept).map_err(at(body.pid))?);
+            made.push(body.become_stub(kept, keeps_ids(body.pid)).map_err(at(body.pid))?);
             bodies.remove(0);
         }
         Ok(())
@@ -220,14 +222,15 @@ impl Body {
     }
 
     /// The point of no return.
-    fn become_stub(&mut self, memory: &KeptMemory) -> Result<Made, AdoptReason> {
+    fn become_stub(&mut self, memory: &KeptMemory, keeps_ids: bool) -> Result<Made, AdoptReason> {
         let pid = self.pid;
         let Some(work) = &mut self.work else { return Err(AdoptReason::Timeout { doing: "preparing it" }) };
-        let result = strip(&mut work.injector, memory.get(&pid).map_or(&[], Vec::as_slice));
+        let held = work.injector.others.clone();
+        let result = strip(&mut work.injector, &held, memory.get(&pid).map_or(&[], Vec::as_slice), keeps_ids);
         self.threads = std::iter::once(pid).chain(work.injector.others.iter().copied()).collect();
         result?;
         let (kept, pending) = (std::mem::take(&mut work.injector.kept), work.pending);
-        Ok(Made { pid, stopped_by: self.stopped_by, kept, pending })
+        Ok(Made { pid, threads: work.injector.others.clone(), stopped_by: self.stopped_by, kept, pending })
     }
 
     /// Puts registers and signals back. An error means that it died, and then nothing is left to undo.

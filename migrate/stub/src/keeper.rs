@@ -18,7 +18,7 @@ use crate::killed::Killed;
 use crate::memory::KeptMemory;
 use crate::procfs;
 use crate::strip::reset_action;
-use crate::stub_image;
+use crate::{stub_image, threads};
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::sys::{self, End, SigInfo, Stop};
 use mosix_sys::time_slice;
@@ -79,12 +79,19 @@ pub struct Member {
     pub was_stopped: bool,
     /// The image has an alarm set (`ITIMER_REAL`): if it goes off in the body, too, nobody is told.
     pub has_alarm: bool,
+    /// The stub keeps the IDs of its process in use: its further threads are parked, and its exited children stay zombies until
+    /// [`Watcher::reap`](crate::Watcher::reap). Otherwise it has one thread, and reaps its children at once.
+    pub keeps_ids: bool,
     /// Called for each event, on the watcher's thread: must be quick (send to a channel) and must not call the [`Watcher`](crate::Watcher).
     pub on_event: Box<dyn Fn(StubEvent) + Send>,
 }
 
 pub(crate) struct Stub {
     on_event: Handler,
+    /// The [parked](crate::threads) ones.
+    pub(crate) threads: Vec<i32>,
+    /// See [`Member::keeps_ids`].
+    pub(crate) keeps_ids: bool,
     /// Signals still to be dropped once.
     swallow: Vec<i32>,
     /// Its body had an alarm that the guest has now. A stub sets none.
@@ -100,7 +107,16 @@ pub(crate) struct Stub {
 impl Stub {
     /// One that runs and owes nothing.
     pub(crate) fn new(on_event: Handler) -> Self {
-        Self { on_event, swallow: Vec::new(), has_alarm: false, stopped_by: None, owes_cont: false, is_ending: false }
+        Self {
+            on_event,
+            threads: Vec::new(),
+            keeps_ids: true,
+            swallow: Vec::new(),
+            has_alarm: false,
+            stopped_by: None,
+            owes_cont: false,
+            is_ending: false,
+        }
     }
 
     fn report(&self, pid: i32, event: StubEvent) {
@@ -121,6 +137,9 @@ impl Stub {
         }
         if let Some(place) = self.swallow.iter().position(|signal| *signal == info.signo) {
             self.swallow.swap_remove(place);
+            return;
+        }
+        if info.signo == libc::SIGCHLD && (libc::CLD_EXITED..=libc::CLD_CONTINUED).contains(&info.code) {
             return;
         }
         // A stub has no timers: what still comes is of its body's, and the guest has these.
@@ -161,8 +180,9 @@ impl Keeper {
         let deadline = Instant::now() + ADOPT_LIMIT;
         let known = |pid: i32| self.stubs.contains_key(&pid);
         pids.iter().copied().for_each(time_slice::shorten);
-        let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), kept, &known, deadline, &mut made);
         let mut members: HashMap<i32, Member> = members.into_iter().map(|member| (member.pid, member)).collect();
+        let keeps_ids = |pid: i32| members.get(&pid).is_some_and(|member| member.keeps_ids);
+        let result = create::make_stubs(&pids, &Cgroup::new(freezer_dir), kept, (&known, &keeps_ids), deadline, &mut made);
         for new in made {
             if let Some(member) = members.remove(&new.pid) {
                 self.add(member, new);
@@ -184,7 +204,14 @@ impl Keeper {
             // Who dumps a stopped process stops it once more.
             swallow.extend((made.stopped_by.is_some() && is_pending(libc::SIGSTOP)).then_some(libc::SIGSTOP));
         }
-        let mut stub = Stub { swallow, has_alarm: member.has_alarm, stopped_by: made.stopped_by, ..Stub::new(member.on_event) };
+        let mut stub = Stub {
+            swallow,
+            threads: made.threads,
+            keeps_ids: member.keeps_ids,
+            has_alarm: member.has_alarm,
+            stopped_by: made.stopped_by,
+            ..Stub::new(member.on_event)
+        };
         if member.was_stopped && made.stopped_by.is_none() && !is_pending(libc::SIGCONT) {
             stub.report(pid, StubEvent::Signal { signo: libc::SIGCONT, code: libc::SI_USER, sender_pid: 0, sender_uid: 0, value: 0 });
         }
@@ -214,6 +241,9 @@ impl Keeper {
 
     /// Handles what waitpid reported when no order was under way.
     pub(crate) fn handle(&mut self, pid: i32, stop: Stop) {
+        if !self.stubs.contains_key(&pid) && self.handle_thread(pid, stop) {
+            return;
+        }
         if let Stop::Event { event: libc::PTRACE_EVENT_EXIT, .. } = stop {
             if !self.delay_exit(pid) {
                 go_on(pid, sys::resume(pid, 0));
@@ -238,8 +268,8 @@ impl Keeper {
             (Some(stub), Stop::Event { event: libc::PTRACE_EVENT_STOP, signal }) => {
                 stub.group_stop(pid, signal);
             }
-            // A body whose adoption failed half-way and that could not be frozen again: it must not run.
-            (None, _) => {}
+            // Otherwise it is a body whose adoption failed half-way and that could not be frozen again: it must not run.
+            (None, _) => Self::dismiss_stray(pid),
             (Some(_), _) => go_on(pid, sys::resume(pid, 0)),
         }
     }
@@ -269,7 +299,7 @@ impl Keeper {
     }
 
     /// A stub that can take orders.
-    fn stub(&mut self, pid: i32) -> Result<&mut Stub, StubError> {
+    pub(crate) fn stub(&mut self, pid: i32) -> Result<&mut Stub, StubError> {
         if self.killed.contains(pid) {
             return Err(killed(pid));
         }
@@ -278,7 +308,9 @@ impl Keeper {
 
     /// Waits for the stub's next stop. Signals that are not ours are handled, and `None` returned: it then still is stopped.
     fn next(&mut self, pid: i32, deadline: Instant) -> Result<Option<Stop>, StubError> {
-        let stop = tracee::wait_stop(pid, deadline, &mut Vec::new(), "").map_err(|f| failed(pid, f))?;
+        let mut none = Vec::new();
+        let threads = self.stubs.get_mut(&pid).map_or(&mut none, |stub| &mut stub.threads);
+        let stop = tracee::wait_stop(pid, deadline, threads, "").map_err(|f| failed(pid, f))?;
         match stop {
             Stop::Ended(end) => {
                 self.stubs.remove(&pid);
@@ -398,7 +430,10 @@ impl Keeper {
         let held = self.hold(pid, Instant::now() + ORDER_LIMIT);
         self.end_if_killed(pid).and(held)?;
         sys::set_blocked(pid, u64::MAX).map_err(os(pid, "blocking signals"))?;
-        self.stubs.remove(&pid);
+        for tid in self.stubs.remove(&pid).into_iter().flat_map(|stub| stub.threads) {
+            // Fails only if the stub is killed.
+            let _ = threads::hold(tid, Instant::now() + ORDER_LIMIT).map(|_| sys::detach(tid, 0));
+        }
         sys::detach(pid, 0).map_err(os(pid, "PTRACE_DETACH"))
     }
 
@@ -438,11 +473,22 @@ impl Keeper {
         if self.stub(pid)?.stopped_by.is_some() {
             return Err(StubError::Stopped { pid });
         }
+        self.inject_even_if_stopped(pid, deadline, calls)
+    }
+
+    /// The same for any stub. A stopped one stays so.
+    pub(crate) fn inject_even_if_stopped<T>(
+        &mut self,
+        pid: i32,
+        deadline: Instant,
+        calls: impl FnOnce(&mut Injector) -> Result<T, Failure>,
+    ) -> Result<T, StubError> {
         self.hold(pid, deadline)?;
+        let threads = self.stub(pid)?.threads.clone();
         // What others send meanwhile is for its guest, also if the calls fail.
         let mut kept = Vec::new();
         let work = || {
-            let mut injector = Injector::new(pid, stub_image::SYSCALL, Vec::new(), deadline)?;
+            let mut injector = Injector::new(pid, stub_image::SYSCALL, threads, deadline)?;
             let result = calls(&mut injector);
             let paused = if matches!(result, Err(Failure::Died(_))) { Ok(()) } else { pause_again(&mut injector) };
             kept = injector.kept;
@@ -456,7 +502,7 @@ impl Keeper {
             let stub = self.stub(pid)?;
             // The rest of an order that is done already is nobody's business.
             kept.iter().filter(|info| info.value != mark).for_each(|info| stub.foreign_signal(pid, info));
-            resume(pid, 0)?;
+            if stub.stopped_by.is_some() { self.stay_stopped(pid) } else { resume(pid, 0) }?;
         }
         result.map_err(|failure| failed(pid, failure))
     }
@@ -513,8 +559,9 @@ impl Keeper {
     /// The signal has to end it, whatever its process did with it. A core of the stub would only mislead. Not by RLIMIT_CORE: the kernel ignores 0 there
     /// when cores go to a pipe.
     fn prepare_death(&mut self, pid: i32, signal: i32, deadline: Instant) -> Result<(), StubError> {
+        let threads = self.stub(pid)?.threads.clone();
         let work = || {
-            let mut injector = Injector::new(pid, stub_image::SYSCALL, Vec::new(), deadline)?;
+            let mut injector = Injector::new(pid, stub_image::SYSCALL, threads, deadline)?;
             reset_action(&mut injector, signal)?;
             let done = injector.call(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE as u64, 0])?;
             done.map_err(tracee::os("PR_SET_DUMPABLE"))?;
@@ -546,6 +593,11 @@ pub(crate) fn pause_again(injector: &mut Injector) -> Result<(), Failure> {
     injector.base.rip = stub_image::ENTRY;
     injector.base.orig_rax = u64::MAX;
     sys::set_registers(injector.pid, injector.base).map_err(tracee::os("setting registers"))
+}
+
+/// Lets a tracee in its ptrace stop exit without a further stop. A killed thread that stopped there would hide the exit of its leader.
+pub(crate) fn trace_without_exit(tid: i32) -> std::io::Result<()> {
+    sys::set_options(tid, sys::STUB_OPTIONS | if mosix_sys::procfs::status(tid)?.seccomp { sys::SUSPEND_SECCOMP } else { 0 })
 }
 
 /// Resuming a stub that was just killed is no failure: wait reports the end.

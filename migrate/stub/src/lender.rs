@@ -6,11 +6,12 @@ use mosix_sys::sys::{self, End};
 use mosix_sys::tracee::{self, Failure, Injector};
 use mosix_sys::{procfs, time_slice};
 
-use crate::birth::{Birth, Newborn};
+use crate::birth::{clone, dismiss};
 use crate::error::StubError;
-use crate::keeper::{ADOPT_LIMIT, Keeper, failed, go_on, pause_again};
+use crate::keeper::{ADOPT_LIMIT, Keeper, failed, go_on, pause_again, trace_without_exit};
 use crate::strip::strip;
 use crate::stub_image::{SCRATCH, SYSCALL};
+use crate::threads;
 
 /// Access to the stubs on the thread that traces them. No event reports a stub that dies while it is lent.
 pub struct Lender<'a>(pub(crate) &'a mut Keeper);
@@ -31,26 +32,44 @@ impl Lender<'_> {
         self.0.hold(pid, deadline)?;
         // It may become its process again.
         time_slice::restore(pid);
-        let prepare = || {
-            // A killed thread that stopped at its exit would hide the exit of its leader.
-            let seccomp = if procfs::status(pid)?.seccomp { sys::SUSPEND_SECCOMP } else { 0 };
-            sys::set_options(pid, sys::STUB_OPTIONS | seccomp)?;
-            sys::set_blocked(pid, u64::MAX)
-        };
-        let injector = prepare().map_err(tracee::os("holding a stub")).and_then(|()| Injector::new(pid, SYSCALL, Vec::new(), deadline));
+        let threads = self.threads(pid);
+        let prepared = trace_without_exit(pid).and_then(|()| sys::set_blocked(pid, u64::MAX));
+        let injector = prepared.map_err(tracee::os("holding a stub")).and_then(|()| Injector::new(pid, SYSCALL, threads, deadline));
         injector.map_err(|failure| {
             self.resume(pid);
             failed(pid, failure)
         })
     }
 
-    /// Removes the threads, memory and timers that a held stub has been given.
-    pub fn strip(&self, stub: &mut Injector) {
+    /// The parked threads of a stub.
+    pub fn threads(&self, pid: i32) -> Vec<i32> {
+        self.0.stubs.get(&pid).map(|stub| stub.threads.clone()).unwrap_or_default()
+    }
+
+    /// Holds a parked thread of a held stub, until [`Self::strip`] or [`Self::forget`].
+    pub fn take_thread(&mut self, tid: i32, deadline: Instant) -> Result<Injector, Failure> {
+        threads::hold(tid, deadline).inspect(|_| time_slice::restore(tid))
+    }
+
+    /// As [`Watcher::end_threads`](crate::Watcher::end_threads).
+    pub fn end_threads(&mut self, pid: i32, tids: &[i32]) -> Result<(), StubError> {
+        self.0.end_threads(pid, tids)
+    }
+
+    /// As [`Watcher::reap`](crate::Watcher::reap). The parent must not be held.
+    pub fn reap(&mut self, parent: i32, child: i32) -> Result<(), StubError> {
+        self.0.reap(parent, child)
+    }
+
+    /// Removes the memory and timers that a held stub has been given, and parks its `held` threads again.
+    pub fn strip(&self, stub: &mut Injector, held: &[i32]) {
         // The stub of a process that was forked away has its command line here.
         let mut scratch = vec![0; (SCRATCH.end - SCRATCH.start) as usize];
         let _ = sys::read_memory(stub.pid, SCRATCH.start, &mut scratch);
         stub.deadline = Instant::now() + ADOPT_LIMIT;
-        if let Err(error) = strip(stub, &[]).map(|()| sys::write_memory(stub.pid, SCRATCH.start, &scratch)) {
+        if let Err(error) = strip(stub, held, &[], self.0.stubs.get(&stub.pid).is_some_and(|stub| stub.keeps_ids))
+            .map(|()| sys::write_memory(stub.pid, SCRATCH.start, &scratch))
+        {
             tracing::warn!(pid = stub.pid, "a stub keeps parts of a failed rebuild: {error}");
         }
     }
@@ -58,7 +77,7 @@ impl Lender<'_> {
     /// See [`Watcher::free_memory`](crate::Watcher::free_memory).
     pub(crate) fn free_memory(&mut self, pid: i32) -> Result<(), StubError> {
         let mut stub = self.take(pid, Instant::now() + ADOPT_LIMIT)?;
-        self.strip(&mut stub);
+        self.strip(&mut stub, &[]);
         self.give_back(stub);
         let end = End::Signaled { signal: libc::SIGKILL, core: false };
         if self.0.stubs.contains_key(&pid) { Ok(()) } else { Err(StubError::Gone { pid, end }) }
@@ -93,30 +112,15 @@ impl Lender<'_> {
         self.0.stubs.remove(&pid);
     }
 
-    /// As [`Watcher::bear`](crate::Watcher::bear). Its parent must not be held.
-    pub fn bear(&mut self, birth: Birth) -> Result<(), StubError> {
-        self.0.bear(birth)
-    }
-
     /// As [`Watcher::finish`](crate::Watcher::finish).
     pub fn finish(&mut self, pid: i32, end: End) -> Result<(), StubError> {
         self.0.finish(pid, end)
     }
 }
 
-/// Gives a held stub a thread with this ID, which is held, too.
-pub fn clone_thread(leader: &mut Injector, tid: i32) -> Result<Injector, Failure> {
-    use libc::{CLONE_FILES, CLONE_FS, CLONE_SIGHAND, CLONE_SYSVSEM, CLONE_THREAD, CLONE_VM};
-    let flags = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
-    let Newborn(thread) = Newborn::with_flags(leader, Some(tid), flags)?;
-    leader.others.push(tid);
-    Ok(thread)
-}
-
 /// Runs `work` on a temporary child of a held stub, which shares its memory and descriptors, but has a new user namespace.
 pub fn with_user_namespace<T>(stub: &mut Injector, work: impl FnOnce(&mut Injector) -> T) -> Result<T, Failure> {
-    let mut child = Newborn::with_flags(stub, None, libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_NEWUSER)?;
-    let result = work(&mut child.0);
-    child.dismiss();
-    Ok(result)
+    let mut child = clone(stub, libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_NEWUSER)?.map_err(tracee::os("clone"))?;
+    let result = work(&mut child);
+    dismiss(child, stub).map(|()| result)
 }

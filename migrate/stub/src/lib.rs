@@ -11,7 +11,7 @@
 //!
 //! 1. every thread is seized by ptrace and stopped while the cgroup freezer still holds it, so none of
 //!    them ever executes another instruction of the program (module `create`);
-//! 2. its other threads end, its memory is unmapped, and a page with a few bytes of code takes their place (module `strip`; the
+//! 2. its other threads are parked (module `threads`), its memory is unmapped, and a page with a few bytes of code takes their place (module `strip`; the
 //!    [code](stub_image)'s only instruction is `pause()`). No program is executed: all that is named above remains, and home's tools go on
 //!    seeing the process that was there;
 //! 3. one thread of the daemon traces all stubs and sees each signal before it acts. It is suppressed and
@@ -22,15 +22,15 @@
 //! itself, with pipes and terminals that it opens anew through `/proc/PID/fd`. If the daemon dies, its stubs are killed by the kernel
 //! (`PTRACE_O_EXITKILL`), so that nothing looks alive that is not.
 //!
-//! Of a process that is started while its group is away [`Watcher::bear`] makes a stub with the same number, as a child of its parent's stub.
+//! Before the guest forks or starts a thread, its stub does: see [`Watcher::fork`] and [`Watcher::add_thread`].
 //!
 //! # What a stub keeps and what it does not
 //!
 //! Kept: pid, parent, process group, session, terminal, cgroup, namespaces, credentials, nice value, limits, all descriptors, POSIX and
 //! flock locks; in `/proc/PID`, `exe`, `comm`, `cwd`, `root`, `auxv`, the first 64 KiB of each of `cmdline` and `environ`, and who may read them;
 //! pending signals (reported one by one).
-//! Changed: one thread; hardly any memory; all timers are gone, because the guest has them; terminal stops have their default dispositions, but
-//! SIGCHLD is ignored, so that stubs of children leave no zombies; a pending SIGCHLD is dropped by that.
+//! Changed: hardly any memory; all timers are gone, because the guest has them; terminal stops and SIGCHLD have their default dispositions. The
+//! kernel's SIGCHLD is not reported: the guest gets its own.
 //!
 //! # Rules for the program that uses it
 //!
@@ -47,25 +47,25 @@ compile_error!("mosix-stub injects x86_64 Linux system calls and runs nowhere el
 mod birth;
 mod create;
 mod error;
+mod identity;
 mod keeper;
 mod killed;
 mod lender;
 mod locks;
 mod masks;
 mod memory;
-mod pid_cursor;
 mod procfs;
 mod send;
 mod shown_files;
 mod strip;
 pub mod stub_image;
 mod sys;
+mod threads;
 mod watcher;
 
-pub use birth::{Birth, Identity};
 pub use error::{AdoptError, AdoptReason, StubError};
 pub use keeper::{Member, StubEvent};
-pub use lender::{Lender, clone_thread, with_user_namespace};
+pub use lender::{Lender, with_user_namespace};
 pub use locks::RecordLock;
 pub use masks::SignalMasks;
 pub use memory::KeptMemory;

@@ -10,7 +10,8 @@ use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys;
 use mosix_sys::tracee::{self, Failure, Injector};
 
-use crate::birth::{memory_map, note, of_another};
+use crate::birth::of_another;
+use crate::identity::{memory_map, note};
 use crate::stub_image::SCRATCH;
 use crate::with_user_namespace;
 

@@ -1,4 +1,4 @@
-//! Makes a stub of one stopped process, without a new program: its threads end, its memory goes, and the rest waits for signals.
+//! Makes a stub of one stopped process, without a new program: its other threads are parked or end, its memory goes, and the rest waits for signals.
 //!
 //! An `execve` would do the same at once, but home's tools would then see another program. So what they read in `/proc/PID` stays as it
 //! was, without a moment in between: `exe`, `cmdline`, `environ`, `comm`, `cwd`, capabilities, and whether its user may read all that. Nothing
@@ -15,25 +15,43 @@ use mosix_sys::tracee::{self, Failure, Injector};
 use crate::error::AdoptReason;
 use crate::memory::Clearance;
 use crate::stub_image::{ENTRY, PLACE, SCRATCH, SYSCALL, stub_image};
+use crate::threads;
 
 /// `RSEQ_FLAG_UNREGISTER`.
 const UNREGISTER: u64 = 1;
 /// Bytes of a signal set, for `rt_sigaction`.
 const MASK_BYTES: u64 = 8;
 
-/// Turns the process into a stub that is about to pause. All its threads must be in their ptrace stop, with all signals blocked in the leader.
-/// The memory `kept` stays as it is, except for the words that the kernel writes when a thread exits.
-pub(crate) fn strip(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), AdoptReason> {
+/// Size of `struct robust_list_head`.
+const ROBUST_LIST_BYTES: u64 = 24;
+
+/// Turns the process into a stub that is about to pause. All signals must be blocked in the leader. Its `held` threads are in their ptrace stops,
+/// and any others are parked. The memory `kept` stays as it is, except for the areas of rseq(2). For `keeps_ids` see [`Member`](crate::Member).
+pub(crate) fn strip(leader: &mut Injector, held: &[i32], kept: &[Range<u64>], keeps_ids: bool) -> Result<(), AdoptReason> {
     // The calls of a program that dispatches them itself (Wine) would end in a handler that is gone.
     let _ = sys::set_syscall_dispatch(leader.pid, SyscallDispatch::default());
-    while let Some(tid) = leader.others.last().copied() {
-        end_thread(leader, tid)?;
-        leader.others.pop();
+    let mut threads = Vec::new();
+    for tid in held {
+        let mut thread = Injector::new(*tid, leader.at, Vec::new(), leader.deadline)?;
+        clear_thread(&mut thread).map_err(|reason| of_thread(reason, leader))?;
+        if keeps_ids {
+            threads.push(thread);
+        } else {
+            threads::exit(&mut thread)?;
+            leader.kept.append(&mut thread.kept);
+            leader.others.retain(|other| other != tid);
+        }
     }
     leave_rseq(leader)?;
     close_polled_rings(leader)?;
     clear_memory(leader, kept)?;
-    settle_in(leader)?;
+    settle_in(leader, keeps_ids)?;
+    for thread in &mut threads {
+        (thread.at, thread.base.rsp) = (SYSCALL, SCRATCH.end);
+        discard_signals(thread).map_err(|reason| of_thread(reason, leader))?;
+        leader.kept.append(&mut thread.kept);
+    }
+    threads.iter_mut().try_for_each(threads::park)?;
     leader.base.rip = ENTRY;
     leader.base.rsp = SCRATCH.end;
     leader.base.rax = 0;
@@ -42,29 +60,40 @@ pub(crate) fn strip(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), Ad
     sys::set_blocked(leader.pid, 0).map_err(AdoptReason::os("unblocking signals"))
 }
 
-/// Makes a thread exit. Signals that it is the one to get are kept by the leader.
-fn end_thread(leader: &mut Injector, tid: i32) -> Result<(), AdoptReason> {
-    let _ = sys::set_syscall_dispatch(tid, SyscallDispatch::default());
-    sys::set_blocked(tid, u64::MAX).map_err(AdoptReason::os("blocking the signals of a thread"))?;
-    // The guest holds its locks on: in a file that both have mapped, the kernel must not mark them as those of a dead owner.
-    if let Ok(Some(head)) = sys::robust_list(tid) {
-        let _ = sys::write_memory(tid, head, &head.to_le_bytes());
-        let _ = sys::write_memory(tid, head + 16, &[0; 8]); // list_op_pending
+/// Unregisters all that refers to the program's memory. The guest holds its locks on: in a file that both have mapped, the kernel must not mark
+/// them as those of a dead owner.
+fn clear_thread(thread: &mut Injector) -> Result<(), AdoptReason> {
+    let _ = sys::set_syscall_dispatch(thread.pid, SyscallDispatch::default());
+    sys::set_blocked(thread.pid, u64::MAX).map_err(AdoptReason::os("blocking the signals of a thread"))?;
+    leave_rseq(thread)?;
+    must(thread, "set_robust_list", libc::SYS_set_robust_list, &[0, ROBUST_LIST_BYTES])?;
+    must(thread, "set_tid_address", libc::SYS_set_tid_address, &[0])?;
+    must(thread, "PR_SET_PDEATHSIG", libc::SYS_prctl, &[libc::PR_SET_PDEATHSIG as u64, 0]).map(drop)
+}
+
+/// The guest has the signals that are pending for this thread alone.
+fn discard_signals(thread: &mut Injector) -> Result<(), AdoptReason> {
+    let pending = |tid| procfs::hex(&procfs::leader_text(tid, "status").ok()?, "SigPnd").filter(|signals| *signals != 0);
+    while let Some(signals) = pending(thread.pid) {
+        // The set is followed by a timeout of zero.
+        sys::write_memory(thread.pid, SCRATCH.start, [signals, 0, 0].map(u64::to_ne_bytes).as_flattened())
+            .map_err(AdoptReason::os("writing to the stub"))?;
+        if thread.call(libc::SYS_rt_sigtimedwait, &[SCRATCH.start, 0, SCRATCH.start + 8, MASK_BYTES])?.is_err() {
+            break;
+        }
     }
-    let mut thread = Injector::new(tid, leader.at, Vec::new(), leader.deadline)?;
-    let result = thread.call(libc::SYS_exit, &[0]);
-    leader.kept.append(&mut thread.kept);
-    match result {
-        Err(Failure::Died(_)) => Ok(()),
-        Err(failure) => Err(failure.into()),
-        Ok(_) => Err(AdoptReason::NotStopping { tid }),
-    }
+    Ok(())
+}
+
+/// A thread dies only with its process, which the next call of the leader reports.
+fn of_thread(reason: AdoptReason, leader: &mut Injector) -> AdoptReason {
+    leader.call(libc::SYS_getpid, &[]).err().map_or(reason, Into::into)
 }
 
 /// Ends the kernel's threads that poll them, when they are unmapped, too.
 fn close_polled_rings(leader: &mut Injector) -> Result<(), AdoptReason> {
     let pid = leader.pid;
-    if procfs::threads(pid).is_ok_and(|threads| threads.len() == 1) {
+    if procfs::threads(pid).is_ok_and(|threads| threads.len() == 1 + leader.others.len()) {
         return Ok(());
     }
     let is_polled =
@@ -128,23 +157,23 @@ fn clear_memory(leader: &mut Injector, kept: &[Range<u64>]) -> Result<(), AdoptR
     Ok(())
 }
 
-/// No timers, no zombies, and stopped by what stops a process by default. Handlers of other signals stay in name: none of them is delivered.
-fn settle_in(leader: &mut Injector) -> Result<(), AdoptReason> {
+/// No timers, zombies only if it `keeps_ids`, and stopped by what stops a process by default. Handlers of other signals stay in name: none of them is delivered.
+fn settle_in(leader: &mut Injector, keeps_ids: bool) -> Result<(), AdoptReason> {
     let pid = leader.pid;
     let timers = mosix_sys::procfs::text(pid, "timers").unwrap_or_default();
     for timer in timers.lines().filter_map(|line| line.strip_prefix("ID: ")?.trim().parse().ok()) {
         let _ = leader.call(libc::SYS_timer_delete, &[timer])?;
     }
-    // A timer or an action that is all zero, then the action "ignore".
-    let (zero, ignore) = (SCRATCH.start, SCRATCH.start + 32);
+    // A timer or an action that is all zero, then the action for SIGCHLD.
+    let (zero, of_children) = (SCRATCH.start, SCRATCH.start + 32);
     let mut bytes = [0u8; 64];
-    bytes[32] = libc::SIG_IGN as u8;
+    (bytes[32], bytes[40]) = (if keeps_ids { libc::SIG_DFL } else { libc::SIG_IGN } as u8, libc::SA_NOCLDSTOP as u8);
     sys::write_memory(pid, zero, &bytes).map_err(AdoptReason::os("writing to the stub"))?;
     for timer in [libc::ITIMER_REAL, libc::ITIMER_VIRTUAL, libc::ITIMER_PROF] {
         must(leader, "setitimer", libc::SYS_setitimer, &[timer as u64, zero, 0])?;
     }
     let stops = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU].map(|signal| (signal, zero));
-    for (signal, action) in stops.into_iter().chain([(libc::SIGCHLD, ignore)]) {
+    for (signal, action) in stops.into_iter().chain([(libc::SIGCHLD, of_children)]) {
         must(leader, "rt_sigaction", libc::SYS_rt_sigaction, &[signal as u64, action, 0, MASK_BYTES])?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The system calls that only the watcher needs: its waking, its priority, and its random mark. Those on tracees are in `mosix_sys::sys`.
+//! The system calls that only the watcher needs: its waking, and its random mark. Those on tracees are in `mosix_sys::sys`.
 //!
 //! All `unsafe` of the crate is here. Errors are the kernel's own (`io::Error` with its errno).
 
@@ -80,28 +80,4 @@ pub(crate) fn random() -> io::Result<u64> {
     // SAFETY: the kernel writes 8 bytes to a live u64.
     check(unsafe { libc::getrandom((&raw mut value).cast(), size_of::<u64>(), 0) } as c_long)?;
     Ok(value)
-}
-
-/// Gives the calling thread the lowest real-time priority, until it is dropped.
-pub(crate) struct RealTime(());
-
-impl RealTime {
-    /// `None` if the thread has a special policy already, or its cgroup has no real-time budget.
-    pub(crate) fn enter() -> Option<Self> {
-        // SAFETY: no memory is involved.
-        let is_normal = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
-        if is_normal && set_policy(libc::SCHED_FIFO, 1).is_ok() { Some(Self(())) } else { None }
-    }
-}
-
-impl Drop for RealTime {
-    fn drop(&mut self) {
-        // A thread may always return to this policy. It keeps its nice value.
-        let _ = set_policy(libc::SCHED_OTHER, 0);
-    }
-}
-
-fn set_policy(policy: c_int, sched_priority: c_int) -> io::Result<()> {
-    // SAFETY: the kernel only reads the parameters, which outlive the call.
-    check(unsafe { libc::sched_setscheduler(0, policy, &libc::sched_param { sched_priority }) }.into()).map(drop)
 }

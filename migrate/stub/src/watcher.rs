@@ -12,7 +12,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel, sync_channel}
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::birth::{Birth, Identity};
 use crate::error::{AdoptError, AdoptReason, StubError};
 use crate::keeper::{ADOPT_LIMIT, Keeper, Member, ORDER_LIMIT, StubEvent};
 use crate::killed::Killed;
@@ -82,7 +81,7 @@ impl Watcher {
     /// `swallow` and `on_event`: see [`Member`]. When it returns an error, the process is frozen and did not run.
     pub fn adopt(&self, pid: i32, freezer_dir: &Path, swallow: &[i32], on_event: Box<dyn Fn(StubEvent) + Send>) -> Result<(), AdoptError> {
         self.adopt_group(
-            vec![Member { pid, swallow: swallow.to_vec(), was_stopped: false, has_alarm: false, on_event }],
+            vec![Member { pid, swallow: swallow.to_vec(), was_stopped: false, has_alarm: false, keeps_ids: true, on_event }],
             freezer_dir,
             KeptMemory::new(),
         )
@@ -157,18 +156,34 @@ impl Watcher {
         self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.send(pid, to, signal, value))?
     }
 
-    /// Makes a stub of a process that was started elsewhere; see [`Birth`]. On an error there is none, and nothing else has changed; it is most often
-    /// that its number is in use here ([`StubError::Os`]), that no relative is left ([`StubError::Unknown`]), or that the one of which it was to
-    /// be a child is stopped ([`StubError::Stopped`]).
-    pub fn bear(&self, birth: Birth) -> Result<(), StubError> {
-        let pid = birth.pid;
-        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.bear(birth))?
+    /// Has a stub fork, and returns the PID of the new stub. `on_event` gets that PID, too; see [`Member`]. The inner error is the kernel's.
+    pub fn fork(&self, parent: i32, on_event: impl Fn(i32, StubEvent) + Send + 'static) -> Result<std::io::Result<i32>, StubError> {
+        self.order(ORDER_LIMIT * 2, parent, move |keeper| keeper.fork(parent, on_event))?
     }
 
-    /// Has a stub take another process group, session or name, as the guest did. What cannot be had here (a session that it does not lead) stays
-    /// as it was.
-    pub fn change(&self, pid: i32, identity: Identity) -> Result<(), StubError> {
-        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.change(pid, &identity))?
+    /// Has a stub wait for its exited child, whose PID becomes free. Does nothing if the child is no zombie.
+    pub fn reap(&self, parent: i32, child: i32) -> Result<(), StubError> {
+        self.order(ORDER_LIMIT * 2, parent, move |keeper| keeper.reap(parent, child))?
+    }
+
+    /// Gives a stub a further parked thread, and returns its ID. The inner error is the kernel's.
+    pub fn add_thread(&self, pid: i32) -> Result<std::io::Result<i32>, StubError> {
+        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.add_thread(pid))?
+    }
+
+    /// Ends those of `tids` that are parked threads of this stub.
+    pub fn end_threads(&self, pid: i32, tids: Vec<i32>) -> Result<(), StubError> {
+        self.order(ADOPT_LIMIT, pid, move |keeper| keeper.end_threads(pid, &tids))?
+    }
+
+    /// Has a stub join a process group, or lead a new session, as the guest did. What the kernel refuses stays as it was.
+    pub fn regroup(&self, pid: i32, group: i32, session: i32) -> Result<(), StubError> {
+        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.regroup(pid, group, session))?
+    }
+
+    /// Gives a stub another name and, unless that is empty, command line. Each argument has a NUL behind it, and at most 4096 bytes are shown.
+    pub fn rename(&self, pid: i32, comm: Vec<u8>, command_line: Vec<u8>) -> Result<(), StubError> {
+        self.order(ORDER_LIMIT * 2, pid, move |keeper| keeper.rename(pid, &comm, &command_line))?
     }
 
     /// From now on a stub's events go to `on_event` (see [`Member`]).

@@ -20,6 +20,7 @@
 //! | `calls` | how a thread repeats a call |
 //! | `waits` | the timeouts and signal masks among the arguments of calls |
 //! | `park` | the state that travels beside the images |
+//! | `undo` | takes back a fork |
 //! | `requests` | the socket for other processes |
 
 mod calls;
@@ -27,6 +28,7 @@ mod park;
 mod requests;
 mod thread;
 mod tracer;
+mod undo;
 mod waits;
 
 use mosix_sys::sys::{End, SigInfo};
@@ -55,12 +57,14 @@ pub enum Event {
     Call(Call, u16),
     /// A call has this result, which [`Answer::Watch`] has asked for.
     Returned(i64),
-    /// It has created this thread or process.
+    /// A signal or a hold has interrupted the call that [`Answer::Watch`] was for. If it is made again, the filter stops it again.
+    Interrupted,
+    /// It has created this thread or process. The result of the call is not reported.
     Forked(i32),
     /// It is new, and has not run. This can come before or after its creator's [`Event::Forked`].
     Born,
-    /// It has executed a program, which has not run.
-    Executed,
+    /// It has executed a program, which has not run. It had this ID before, which is gone unless it is that of the main thread.
+    Executed(i32),
     /// It is about to get this signal.
     Signal(SigInfo),
     /// It is gone.

@@ -211,10 +211,11 @@ impl Thread {
             Stop::Syscall => {
                 if self.calls.at_call(tid)? && std::mem::take(&mut self.is_watched) {
                     let result = sys::registers(tid)?.rax.cast_signed();
-                    // Otherwise the filter stops the call again.
-                    if !is_restart(result) {
-                        return self.ask(Question::Result, Event::Returned(result));
-                    }
+                    return if is_restart(result) {
+                        self.ask(Question::Other, Event::Interrupted)
+                    } else {
+                        self.ask(Question::Result, Event::Returned(result))
+                    };
                 }
                 self.resume(tid, 0)?;
             }

@@ -11,7 +11,7 @@ use mosix_sys::tracee::ignore_gone;
 
 use crate::park::{Parked, Places, Saved};
 use crate::thread::{Ending, Question, State, Thread, is_caught, status};
-use crate::{Answer, Event};
+use crate::{Answer, Event, undo};
 
 /// Without `EXITKILL`, the calls that the filter stops would fail after a crash of the tracer.
 const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
@@ -93,6 +93,28 @@ impl Tracer {
     /// Whether it traces this thread now.
     pub fn traces(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| thread.state != State::Lent)
+    }
+
+    /// Whether this thread still waits in a call that has got [`Answer::Later`].
+    pub fn is_waiting(&self, tid: i32) -> bool {
+        self.threads.get(&tid).is_some_and(|thread| matches!(thread.state, State::Asks(Question::Call(Some(_)))))
+    }
+
+    /// Whether this new thread or process is traced, even if no event has named it.
+    pub fn has_child(&self, tid: i32) -> bool {
+        sys::peek(tid).is_ok()
+    }
+
+    /// Answers [`Event::Forked`]: removes the child, which must not have run, and has the thread make its call again. `pidfd` is the address at
+    /// which the call has stored one. If this fails, the process is killed.
+    pub fn undo_fork(&mut self, tid: i32, child: i32, pidfd: Option<u64>) -> io::Result<()> {
+        let others: Vec<i32> = procfs::threads(tid).unwrap_or_default().into_iter().filter(|other| ![tid, child].contains(other)).collect();
+        others.iter().chain([&tid]).try_for_each(|other| self.update(*other, |thread| thread.owes_stop = true))?;
+        if undo::fork(tid, child, pidfd, &others).is_err() {
+            let _ = sys::kill(tid, libc::SIGKILL);
+        }
+        self.remove(child)?;
+        if self.has_child(tid) { self.answer(tid, Answer::Continue) } else { self.remove(tid) }
     }
 
     /// Whether job control has stopped this thread.
@@ -282,6 +304,7 @@ impl Tracer {
             Stop::Ended(end) => self.remove(tid).map(|()| Some(Event::Ended(end))),
             Stop::Event { event: event @ (libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE), .. } => {
                 let child = sys::event_message(tid)? as i32;
+                thread.is_watched = false;
                 let asked = thread.ask(Question::Other, Event::Forked(child));
                 self.adopt(tid, child, event == libc::PTRACE_EVENT_VFORK).and(asked)
             }
@@ -295,7 +318,7 @@ impl Tracer {
                 let Thread { is_watched, blocks, .. } = self.threads.remove(&former).unwrap_or_default();
                 self.overdue.remove(&tid);
                 self.threads.insert(tid, Thread { state: State::Asks(Question::Other), is_watched, blocks, ..Thread::default() });
-                self.update(tid, |_| ()).map(|()| Some(Event::Executed))
+                self.update(tid, |_| ()).map(|()| Some(Event::Executed(former)))
             }
             Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } if self.stopping.contains(&tid) => {
                 let is_over = signal != libc::SIGTRAP || !procfs::status(tid).is_ok_and(|status| has_pending_stop(&status));

@@ -162,6 +162,28 @@ static void births(void) {
     } while (!is_done());
 }
 
+// The tracer takes back every other fork and thread. One thread forks, and the other waits for any child.
+static volatile int exits, runs;
+static void *count_run(void *unused) { return runs++, unused; }
+static void count_exit(int signal, siginfo_t *info, void *context) { CHECK(info->si_code == CLD_EXITED); }
+static void *undone(void *index) {
+    static volatile int is_over;
+    while (index && !is_over) {
+        int status;
+        if (wait(&status) > 0) CHECK(status == 7 << 8), exits++;
+        else usleep(100);
+    }
+    if (index) return 0;
+    sigaction(SIGCHLD, &(struct sigaction){.sa_sigaction = count_exit, .sa_flags = SA_SIGINFO | SA_NOCLDSTOP}, 0);
+    for (int round = 1; !is_done(); round++) {
+        if (!(round % 2 ? fork() : vfork())) _exit(7);
+        in_threads(count_run, 1);
+        while (exits < round) usleep(100);
+        CHECK(exits == round && runs == round);
+    }
+    return is_over = 1, NULL;
+}
+
 static long *progress;
 static void *advance(void *unused) {
     for (;; usleep(100)) __sync_fetch_and_add(progress, 1);
@@ -218,6 +240,7 @@ int main(int count, char **arguments) {
     else if (!strcmp(test, "ignored")) CHECK(!pipe(transfer)), in_threads(ignored, 4);
     else if (!strcmp(test, "ignored_by_waiter")) in_threads(ignored_by_waiter, 2);
     else if (!strcmp(test, "births")) births();
+    else if (!strcmp(test, "undone")) in_threads(undone, 2);
     else if (!strcmp(test, "stops")) stops();
     else if (!strcmp(test, "sequences")) sequences();
     else CHECK(0);

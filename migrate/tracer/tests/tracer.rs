@@ -34,6 +34,8 @@ struct Bed {
     /// The thread that waits for the counter, and since when.
     asker: Option<(i32, Instant)>,
     started: Instant,
+    /// Set if every other fork is to be undone: whether the next one is, and the children that wait for their creators' events.
+    undoing: Option<(bool, Vec<i32>)>,
 }
 
 impl Bed {
@@ -48,8 +50,10 @@ impl Bed {
         guest.current_dir(&dir).env("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
         guest.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(dir.path().join("errors")).unwrap());
         let root = guest.spawn().unwrap().id().cast_signed();
-        let mut bed = Self { dir, root, tracer: Tracer::default(), end: None, counter: 0, asker: None, started: Instant::now() };
+        let mut bed =
+            Self { dir, root, tracer: Tracer::default(), end: None, counter: 0, asker: None, started: Instant::now(), undoing: None };
         bed.tracer.seize(&[root], &Parked::default()).unwrap();
+        bed.undoing = (test == "undone").then(Default::default);
         bed.create("traced");
         bed.serve_until(|bed| bed.dir.path().join("filtered").exists());
         bed
@@ -81,6 +85,26 @@ impl Bed {
             Event::Call(..) => Answer::Watch,
             Event::Returned(offset) => Answer::Return(offset + 1_000_000),
             Event::Signal(info) if info.signo == libc::SIGUSR1 => Answer::Deliver(info.from_process(4242, 0)),
+            Event::Born if let Some((_, born)) = &mut self.undoing => {
+                // The second of the two events lets the child run.
+                if born.extract_if(.., |child| *child == tid).count() == 0 {
+                    return born.push(tid);
+                }
+                Answer::Continue
+            }
+            Event::Forked(child) if let Some((is_undone, born)) = &mut self.undoing => {
+                let is_born = born.extract_if(.., |other| *other == child).count() > 0;
+                *is_undone = !*is_undone;
+                if *is_undone {
+                    return self.tracer.undo_fork(tid, child, None).unwrap();
+                }
+                if is_born {
+                    self.tracer.answer(child, Answer::Continue).unwrap()
+                } else {
+                    born.push(child)
+                }
+                Answer::Continue
+            }
             Event::Born => {
                 self.create(&format!("born.{tid}"));
                 Answer::Continue
@@ -192,4 +216,4 @@ macro_rules! guests {
     )+};
 }
 
-guests!(calls, waits, wakeups, masks, ignored, ignored_by_waiter, births, stops, sequences);
+guests!(calls, waits, wakeups, masks, ignored, ignored_by_waiter, births, undone, stops, sequences);

@@ -23,6 +23,8 @@ pub struct HeldCall {
     pub stay: Stay,
     /// The process that waits in the call. `None`: the whole group is needed.
     pub caller: Option<i32>,
+    /// The call does not work in a process that has a guest's tracer and filter.
+    pub excludes_tracer: bool,
 }
 
 /// How long balancing leaves a recalled process at home.
@@ -46,6 +48,7 @@ impl HeldCall {
             text: if object.is_empty() { call.to_owned() } else { format!("{call} of {object}") },
             stay: if is_for_good { Stay::ForGood } else { Stay::ForAWhile },
             caller: None,
+            excludes_tracer: false,
         }
     }
 }

@@ -13,8 +13,8 @@
 //!                    <-------     Prepared            (restored completely, not one instruction run)
 //!   Commit | Abort   ------->
 //!                    <-------     Running             (or Failed, and the copy is gone)
-//!   Signal, Data, Connect, Credit, Closed, Pending, Unseen, Terminal, Processes
-//!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Born, Changed, Exited, Empty, Sent
+//!   Signal, Data, Connect, Credit, Closed, Pending, Forked, Terminal, Processes
+//!                               Data, Modes, InputFlushed, Wants, Listens, WroteAll, Eof, Stopped, Continued, Fork, Exited, Reaped, Empty, Sent
 //!   Dump             ------->       criu dump, frozen         (the next hop)
 //!                    <-------     Step Before .. Stopped .. Held
 //!   GoOn             ------->       after Before and Held
@@ -22,9 +22,8 @@
 //!   Thaw | Release   ------->       runs on | the frozen body is killed and the agent ends
 //! ```
 //!
-//! `Born` of a process is sent before any output that it, or somebody who may know its number, wrote, and before the `Held` of a dump; `Changed` of its
-//! process group likewise for a second after its start, later within a fraction of a second. `Exited` comes after all of the process's output, but for what
-//! nobody reads (see [`Patience`]).
+//! A new process or thread is created only after `Forked` has answered its `Fork`. `Regrouped` precedes the output that follows the call. `Exited`
+//! comes after all of the process's output, but for what nobody reads (see [`Patience`]).
 //!
 //! For a placed job, `Restore` may execute a program instead of running CRIU. After `Empty`, its agent may begin again with the `Setup` of
 //! the next job ([`ToAgent::KeepsSeat`]).
@@ -38,10 +37,10 @@
 
 pub mod container;
 pub mod descriptors;
+mod fork;
 mod framing;
 mod held_call;
 pub mod kill;
-mod kin;
 pub mod letter;
 mod lines;
 mod modes;
@@ -60,13 +59,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::local::MoveError;
 
+pub use fork::{Fork, ForkResult};
 pub use framing::{ProtocolError, checked_length, encode, receive, receive_within, send};
 pub use held_call::{HeldCall, Site, Stay};
-pub use kin::{COMMAND_LINE_BYTES, Kin, Numbers};
 pub use lines::{enlarge_pipe, in_lines, read_lines};
 pub use modes::Modes;
 pub use patience::Patience;
-pub use processes::{HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
+pub use processes::{COMMAND_LINE_BYTES, HomeProcess, MAX_HOME_PROCESSES, PROGRAM_BYTES, ProcessNews, SentSignal};
 pub use room::read_with;
 pub use setup::{
     Carried, ChannelSpec, ClockOffsets, DatagramSpec, Direction, DumpStep, End, ListenerSpec, MemoryOrder, PartSpec, Placed, Reach,
@@ -195,11 +194,8 @@ pub enum ToAgent {
         /// Where it wrote, as others do: [`FromAgent::Emptied`] is to follow for each.
         outputs: Vec<u16>,
     },
-    /// Home has no stub of this process that was started here: what is sent to its whole group does not reach it by itself.
-    Unseen {
-        /// Its pid.
-        pid: i32,
-    },
+    /// The answer to [`FromAgent::Fork`]. It follows the signals that the parent has got before.
+    Forked(Fork, ForkResult),
     /// Something of the terminal has changed at home.
     Terminal {
         /// Its size, and who has it.
@@ -266,11 +262,6 @@ pub enum ToAgent {
         /// Its status.
         end: End,
     },
-    /// A process that was [`Self::Unseen`] has a stub now. Only sent in answer to a repeated [`FromAgent::Born`].
-    Seen {
-        /// The process.
-        pid: i32,
-    },
 }
 
 impl ToAgent {
@@ -293,7 +284,7 @@ impl ToAgent {
             | Self::EndOfInput { .. }
             | Self::Credit { .. }
             | Self::Closed { .. }
-            | Self::Unseen { .. }
+            | Self::Forked(..)
             | Self::Terminal { .. }
             | Self::Processes(_)
             | Self::Root { .. }
@@ -318,7 +309,6 @@ impl ToAgent {
             | Self::OverdueRecall(_)
             | Self::KeepsSeat
             | Self::Echo(_)
-            | Self::Seen { .. }
             | Self::ServesDescriptors { .. }
             | Self::Killed(_) => false,
         }
@@ -417,14 +407,34 @@ pub enum FromAgent {
     /// This process, which has come with the root or was reported as stopped, is not stopped. Its stub is if it has left stopped, and then
     /// forwards no signals.
     ChildRuns(i32),
-    /// The guest started a process.
-    Born(Kin),
-    /// One of its processes has another process group, session or name.
-    Changed(Kin),
+    /// A thread waits for the ID of its next child or thread.
+    Fork(Fork),
+    /// These threads have exited, or were not created after all.
+    ThreadsExited(Vec<i32>),
+    /// A process has called setpgid(2) or setsid(2), or its parent has.
+    Regrouped {
+        /// The process.
+        pid: i32,
+        /// Its process group.
+        pgid: i32,
+        /// Its session.
+        sid: i32,
+    },
+    /// A process has another name or command line.
+    Renamed {
+        /// The process.
+        pid: i32,
+        /// At most 15 bytes.
+        comm: Vec<u8>,
+        /// Its arguments, each with a NUL behind it; at most [`COMMAND_LINE_BYTES`].
+        command_line: Vec<u8>,
+    },
+    /// The parent of an exited process has waited for it. Until then its stub stays a zombie, which keeps its PID in use.
+    Reaped(i32),
     /// Precedes the [`Self::Exited`] of the root: its usage that home's kernel has not counted. The holder adds that of earlier nodes.
     Usage(Usage),
-    /// The root, or another process that came with it or is [`Born`](Self::Born), ended; all output so far has been sent before. How others than the root ended is known
-    /// only to their parents: for them it is `Exited(0)`.
+    /// A process has exited, or was not created after all. All output so far has been sent before. For a descendant of the root that has been
+    /// reaped already, the status is `Exited(0)`.
     Exited {
         /// Which.
         pid: i32,

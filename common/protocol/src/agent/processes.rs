@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Most of them that one guest is shown at a time.
 pub const MAX_HOME_PROCESSES: usize = 128;
+/// Longest command line that is told, bytes.
+pub const COMMAND_LINE_BYTES: usize = 4096;
 /// Longest path of a program that is told, bytes.
 pub const PROGRAM_BYTES: usize = 4096;
 

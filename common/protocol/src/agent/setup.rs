@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Numbers;
-
 /// Which way a channel's data flows, seen from the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
@@ -219,8 +217,6 @@ pub struct Setup {
     pub images_dir: String,
     /// The guest's clocks.
     pub clocks: ClockOffsets,
-    /// Numbers for the processes that it starts.
-    pub numbers: Numbers,
     /// Where its memory comes from.
     pub supply: Supply,
     /// Path of the network namespace in which it has its home's addresses; `None`: this node's own.
@@ -343,13 +339,23 @@ pub enum End {
     },
 }
 
+impl End {
+    /// For the status that wait(2) returns of an exited process.
+    #[must_use]
+    pub fn of_status(status: i32) -> Self {
+        if libc::WIFEXITED(status) {
+            Self::Exited(libc::WEXITSTATUS(status))
+        } else {
+            Self::Signaled { signal: libc::WTERMSIG(status), core: libc::WCOREDUMP(status) }
+        }
+    }
+}
+
 /// Who gets a signal that a process gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
     /// It alone.
     Alone,
-    /// Also the processes of its group of which home has no stub: those that have one get their own.
-    Unseen,
     /// All of its group here, at the same moment.
     Group,
 }

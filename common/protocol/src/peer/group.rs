@@ -1,6 +1,6 @@
 //! Messages on a group stream, between home and the holder of a group.
 
-use crate::agent::{ChannelSpec, DatagramSpec, End, FromAgent, ListenerSpec, Numbers, ServedSpec, ToAgent, TtySpec};
+use crate::agent::{ChannelSpec, DatagramSpec, End, FromAgent, ListenerSpec, ServedSpec, ToAgent, TtySpec};
 use crate::local::MoveError;
 use crate::network::IdentitySpec;
 use crate::plan::{ChannelKind, Member};
@@ -57,8 +57,6 @@ pub struct Process {
     pub datagrams: DatagramSpec,
     /// The controlling terminal.
     pub tty: Option<TtySpec>,
-    /// PIDs reserved for the guest's new processes.
-    pub numbers: Numbers,
     /// Total work: CPU seconds times speed. Counted here, since the kernel's count restarts with each restore.
     pub work_s: f64,
     /// Age in seconds.

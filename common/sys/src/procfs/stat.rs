@@ -135,6 +135,7 @@ impl Stat {
         start_stack: u64 = 28, "The initial stack pointer.";
         policy: i32 = 41, "The scheduling policy, a `SCHED_*` constant.";
         start_data: u64 = 45, "Start address of the program's data.";
+        exit_code: i32 = 52, "The status of a zombie, as wait(2) returns it.";
     }
 
     /// Addresses of the command-line arguments.

@@ -19,7 +19,7 @@ use mosix_files::trees::{Misnamed, nameless};
 use mosix_files::{Fence, Hooks, Mount, Orders, Placed, ServedTrees, Server, Shown};
 use mosix_model::MigrationId;
 use mosix_protocol::agent::container::Container;
-use mosix_protocol::agent::{Numbers, ServedSpec, Setup, ToAgent, Trees};
+use mosix_protocol::agent::{ServedSpec, Setup, ToAgent, Trees};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::setsid;
@@ -28,7 +28,7 @@ use super::node_files;
 use super::trees::{self, SystemMounts};
 use crate::control::Control;
 use crate::order::pending_output::{Absence, PendingOutput, Probe};
-use crate::order::{changes, outbound, pid_files};
+use crate::order::{changes, outbound};
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
 use crate::sys::{self, Fork};
 
@@ -70,7 +70,7 @@ pub(crate) struct Files {
     timeout: Duration,
     /// Leads to the server, until the supervisor takes it.
     memory_link: Option<UnixStream>,
-    /// The server's requests for [`pid_files`] and [`changes`].
+    /// The server's requests for [`changes`].
     pub(crate) server_fence: Option<outbound::Requests>,
     pub(crate) pending_output: Option<PendingOutput>,
     /// The move of the present or next job, if an environment serves the directories.
@@ -122,12 +122,12 @@ impl Files {
             drop((ours, mounts, tree_mount, fence));
             let direct = if job.is_none() { trees::direct(&layout) } else { Vec::new() };
             let hooks = (Hooks::default().with_direct(direct).at_home(is_home), cache);
-            let served = serve(devices, directories, [home, theirs, shim, memory], shown, own, hooks, (server_fence, probe, setup.numbers));
+            let served = serve(devices, directories, [home, theirs, shim, memory], shown, own, hooks, (server_fence, probe));
             std::process::exit(i32::from(served.inspect_err(|error| eprintln!("mosix-agent: {error:#}")).is_err()))
         }
         drop((devices, directories, home, theirs, own, memory, cache));
         let (mut server, timeout) = (Orders::new(ours), Duration::from_millis(setup.silence_ms));
-        job.map_or(Ok(()), |job| server.join(job, setup.numbers, timeout)).context("home's files")?;
+        job.map_or(Ok(()), |job| server.join(job, timeout)).context("home's files")?;
         let trees_device = tree_mount.as_ref().map(Mount::device).transpose()?;
         let system_mounts = tree_mount.map(|mount| trees::show(&mount, &layout)).transpose()?.unwrap_or_default();
         container.as_ref().filter(|_| has_trees).map(trees::guard).transpose()?;
@@ -176,8 +176,8 @@ impl Files {
         (self.served, self.timeout) = (std::mem::take(&mut setup.served), Duration::from_millis(setup.silence_ms));
         let ((mounts, devices), shown) = (make_mounts(&self.served)?, shown(&self.served));
         let server = self.server.as_mut().context("no files of home are served")?;
-        server.begin_job(shown.clone(), &devices, setup.numbers, self.timeout).context("home's files")?;
-        self.job.map_or(Ok(()), |job| server.join(job, setup.numbers, self.timeout)).context("home's files")?;
+        server.begin_job(shown.clone(), &devices, self.timeout).context("home's files")?;
+        self.job.map_or(Ok(()), |job| server.join(job, self.timeout)).context("home's files")?;
         let (keys, guest_ends) = open_all(&mounts, &self.served, &shown)?;
         self.keys = keys;
         Ok(guest_ends)
@@ -436,7 +436,7 @@ fn serve(
     shown: Vec<Shown>,
     own: BTreeMap<u16, File>,
     (hooks, cache): (Hooks, Option<Store>),
-    (server_fence, probe, new_pids): (outbound::Fence, Arc<Probe>, Numbers),
+    (server_fence, probe): (outbound::Fence, Arc<Probe>),
 ) -> Result<()> {
     // Each FUSE thread has a buffer of 16 MiB, and uses little of it.
     mosix_sys::allocator::map_large_blocks();
@@ -456,8 +456,7 @@ fn serve(
     std::thread::Builder::new().name("shim".into()).spawn(move || end_after(&shim))?;
     let hooks = hooks.with_memory(memory).with_node_cache(cache);
     let hooks = crate::recall::special::with_callbacks(hooks);
-    let fence = Arc::new(server_fence);
-    let hooks = pid_files::with_callbacks(changes::with_callback(hooks, fence.clone(), probe), fence, new_pids);
+    let hooks = changes::with_callback(hooks, Arc::new(server_fence), probe);
     let (device, hooks) = (devices.pop(), hooks.with_more_devices(devices));
     Ok(match directories {
         Directories::None => Server::run(device, None, home, agent, shown, own, hooks),

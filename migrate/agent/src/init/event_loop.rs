@@ -13,7 +13,7 @@ use super::Agent;
 use super::uplink::Sender;
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
-use crate::order::outbound::{self, Need};
+use crate::order::outbound;
 use crate::order::pending_output::Source;
 use crate::processes::{Look, ParentNews};
 
@@ -27,6 +27,7 @@ struct Ready {
     proxies: bool,
     recalls: bool,
     kills: bool,
+    family: bool,
     fence: bool,
     server_fence: bool,
     lookups: bool,
@@ -68,6 +69,9 @@ impl Agent {
             && let Some(service) = self.lookups.accept()
         {
             self.send(FromAgent::Lookup(service))?;
+        }
+        if ready.family {
+            self.report_processes(Look::Forks)?;
         }
         if ready.recalls {
             // The bell also rings when a program starts.
@@ -119,7 +123,7 @@ impl Agent {
         }
         let is_running = self.migration.is_running();
         let mut fds = Vec::new();
-        let [control, children, parent, terminal, files, proxies, recalls, kills, fence, server_fence, lookups] = [
+        let [control, children, parent, terminal, files, proxies, recalls, kills, family, fence, server_fence, lookups] = [
             Some(self.control.as_fd()),
             Some(self.sigchld.as_fd()),
             self.parent.interest(),
@@ -128,6 +132,7 @@ impl Agent {
             self.proxies.reports(),
             self.recalls.bell().filter(|_| is_running),
             self.recalls.kill_interest().filter(|_| is_running),
+            is_running.then(|| self.processes.report_interest()),
             self.recalls.memory.interest().filter(|_| is_running),
             self.files.server_fence.as_ref().map(AsFd::as_fd).filter(|_| is_running),
             self.lookups.interest().filter(|_| is_running),
@@ -154,6 +159,7 @@ impl Agent {
             proxies: is_ready(proxies),
             recalls: is_ready(recalls),
             kills: is_ready(kills),
+            family: is_ready(family),
             fence: is_ready(fence),
             server_fence: is_ready(server_fence),
             lookups: is_ready(lookups),
@@ -214,15 +220,12 @@ impl Agent {
 
     /// Answers the request at a [fence](crate::order::outbound). Returns false if its other end is closed.
     fn serve_fence(&mut self, fence: fn(&mut Self) -> Option<&mut outbound::Requests>) -> Result<bool> {
-        let (request, need) = match fence(self).map(|fence| fence.take()) {
+        let request = match fence(self).map(|fence| fence.take()) {
             Some(Ok(request)) => request,
             // A dump that has failed since the poll may have served it.
             Some(Err(rustix::io::Errno::AGAIN)) => return Ok(true),
             _ => return Ok(false),
         };
-        if need == Need::Stubs {
-            self.report_forks(Look::Output)?;
-        }
         self.relay().drain()?;
         let sent = self.control.outputs();
         if let Some(count) = fence(self).and_then(|fence| fence.hold(request, sent)) {
@@ -251,7 +254,7 @@ impl Agent {
     pub(super) fn request_recall(&mut self) -> Result<()> {
         let Some(call) = self.recalls.next() else { return Ok(()) };
         // Home finds the orphans among its stubs.
-        self.report_forks(Look::Everything)?;
+        self.report_processes(Look::Everything)?;
         self.send(FromAgent::Held(call))
     }
 }

@@ -55,6 +55,7 @@ impl Agent {
             }
         }
         if phase == Phase::Running && self.setup.pid == 0 && !self.freezer.holds_anybody() && self.relay().drain_with_overdraft()? {
+            self.report_processes(Look::Forks)?;
             self.report_descendant_exits(&self.processes.exited())?;
             if self.reuse == Reuse::Wanted {
                 self.send(FromAgent::Idle)?;
@@ -79,7 +80,7 @@ impl Agent {
     fn report_root_exit(&mut self) -> Result<()> {
         // Home orders the exit after the output that it has.
         self.relay().drain_pipes_once()?;
-        self.report_survivors()?;
+        self.report_processes(Look::Forks)?;
         self.processes.remove_root(self.setup.pid).into_iter().try_for_each(|message| self.send(message))?;
         self.parent.disconnect();
         self.setup.pid = 0;
@@ -88,8 +89,8 @@ impl Agent {
 
     pub(crate) fn report_descendant_exits(&mut self, pids: &[i32]) -> Result<()> {
         if !pids.is_empty() {
-            // Their children are reported while home still has the parents' stubs.
-            if self.setup.pid == 0 { self.report_survivors() } else { self.report_forks(Look::Output) }?;
+            // Their stubs must still join their process groups.
+            self.report_processes(Look::Forks)?;
         }
         for pid in pids {
             let message = self.processes.remove(*pid);

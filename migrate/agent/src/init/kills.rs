@@ -38,8 +38,8 @@ impl Agent {
 
     fn ask_home(&mut self, kill: Kill) -> Result<KillResult> {
         let runs_here = matches!(&kill.target, Target::Group { reached, .. } if !reached.is_empty());
-        // The sender needs a stub.
-        self.report_forks(Look::Output)?;
+        // The target may be a new process group.
+        self.report_processes(Look::Output)?;
         if kill.signo != 0 {
             self.await_echo()?;
         }

@@ -13,7 +13,7 @@ use crate::files::node_files::{relocated, relocated_skeleton};
 use crate::migration::Phase;
 use crate::migration::restore::RestoreEvent;
 use crate::order::inbound::{Admission, may_reveal_change};
-use crate::processes::ParentOrder;
+use crate::processes::{Look, ParentOrder};
 
 impl Agent {
     /// When the connection ends, init exits, and the kernel kills all processes in its namespace.
@@ -153,6 +153,8 @@ impl Agent {
                 if signo == libc::SIGCONT && self.setup.ppid > 1 && self.parent.is_connected() {
                     let _ = mosix_sys::sys::kill(self.setup.ppid, signo);
                 }
+                // The receiver may just have been created.
+                self.report_processes(Look::Forks)?;
                 self.processes.signal(self.setup.pid, pid, signo, value, reach, self.terminal.foreground());
             }
             ToAgent::Echo(count) => {
@@ -160,8 +162,7 @@ impl Agent {
                 self.recalls.memory.fence().into_iter().chain(&mut self.files.server_fence).for_each(|fence| fence.reach(count))
             }
             ToAgent::AwaitExit { pid, end } => self.relay().await_exit(pid, end)?,
-            ToAgent::Unseen { pid } => self.processes.mark_without_stub(pid),
-            ToAgent::Seen { pid } => self.processes.mark_with_stub(pid),
+            ToAgent::Forked(fork, result) => self.processes.answer_fork(fork, result)?,
             ToAgent::Root { pid, .. } => {
                 if self.setup.pid == 0
                     && let Some((pgid, sid)) = self.processes.promote_orphan(pid)

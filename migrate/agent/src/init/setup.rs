@@ -22,7 +22,7 @@ use crate::order::inbound::Inbound;
 use crate::processes::leaders::Leaders;
 use crate::processes::parent_link::ParentLink;
 use crate::processes::proxies::Proxies;
-use crate::processes::{Processes, ancestors};
+use crate::processes::{Processes, ancestors, family};
 use crate::recall::{FileLayout, Recalls, Surroundings};
 
 /// Init's main function. Several steps fork, so no thread may be started.
@@ -54,7 +54,8 @@ pub(crate) fn run(
 
 fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &Surroundings, layout: FileLayout) -> Result<Agent> {
     let Seat { control, sigchld, mut files, fixtures } = seat;
-    let recalls = Recalls::start(&setup, surroundings, layout, files.take_memory_link())?;
+    let (reports, reporter) = family::pair()?;
+    let recalls = Recalls::start(&setup, surroundings, layout, files.take_memory_link(), reporter)?;
     let terminal = TerminalChannel::open(setup.tty.clone())?;
     let (datagrams, mut guest_ends) = Datagrams::open(&take(&mut setup.datagrams))?;
     let channels = Channels::open(take(&mut setup.channels), &mut guest_ends)?;
@@ -77,7 +78,7 @@ fn start(seat: Seat, mut setup: Setup, file_ends: Replacements, surroundings: &S
         listeners,
         lookups: Default::default(),
         datagrams,
-        processes: Processes::new(freezer.clone()),
+        processes: Processes::new(freezer.clone(), reports),
         freezer,
         migration: Migration::default(),
         proxies: Proxies::default(),

@@ -1,7 +1,7 @@
 //! Sends messages to the shim, each after all that its receiver may conclude from it.
 //!
 //! A reader of any message may next look at the guest's files, so their writes reach home first. A reader of output may find a PID in it, so
-//! new processes are reported first.
+//! process groups and names are reported first.
 
 use anyhow::Result;
 use mosix_protocol::agent::FromAgent;
@@ -27,7 +27,7 @@ impl Sink for Sender<'_> {
     }
 }
 
-/// Also reports new processes before output.
+/// Also reports changes of processes before output.
 pub(crate) struct Uplink<'a> {
     sender: Sender<'a>,
     processes: &'a mut Processes,
@@ -46,7 +46,9 @@ impl OutputSink for Uplink<'_> {
     }
 
     fn send_output(&mut self, message: FromAgent) -> Result<()> {
-        self.processes.report_forks(Look::Output, self.is_running, &mut self.sender)?;
+        if self.is_running {
+            self.processes.report(Look::Output, &mut self.sender)?;
+        }
         self.send(message)
     }
 }
@@ -56,14 +58,9 @@ impl Agent {
         Sender { control: &mut self.control, files: &mut self.files }.send(message)
     }
 
-    pub(crate) fn report_forks(&mut self, look: Look) -> Result<()> {
+    pub(crate) fn report_processes(&mut self, look: Look) -> Result<()> {
         let mut sender = Sender { control: &mut self.control, files: &mut self.files };
-        self.processes.report_forks(look, self.migration.is_running(), &mut sender).map(drop)
-    }
-
-    pub(super) fn report_survivors(&mut self) -> Result<()> {
-        let mut sender = Sender { control: &mut self.control, files: &mut self.files };
-        self.processes.report_survivors(self.migration.is_running(), &mut sender)
+        if self.migration.is_running() { self.processes.report(look, &mut sender).map(drop) } else { Ok(()) }
     }
 
     pub(crate) fn relay(&mut self) -> Relay<'_, Uplink<'_>> {

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use mosix_attributes::stat_times;
 use mosix_criu::freezer::{Freezer, Held, Moment, dump_and_hold};
 use mosix_criu::images::processes_in;
 use mosix_criu::{Criu, DumpOptions, DumpRequest, GHOST_LIMIT_BYTES, Skeleton};
@@ -55,11 +54,8 @@ pub(crate) fn dump(
         let (dir, members) = (Path::new(images_dir), || freezer.members());
         let agreed = match (moment, &lent) {
             (Moment::Before, _) => beside(moment).and_then(|()| Departure::begin(members(), kills)).map(|begun| lent = begun),
-            (Moment::Stopped, _) => {
-                stat_times::store(&members(), dir).context("cannot store its start times").and_then(|()| beside(moment))
-            }
             (Moment::Held { .. }, Some(lent)) => lent.complete_images(dir).and_then(|()| beside(Moment::Held { since: lent.since })),
-            (Moment::Held { .. }, None) => beside(moment),
+            _ => beside(moment),
         };
         agreed.map_err(|error| veto.keep(classify(&error)))
     };

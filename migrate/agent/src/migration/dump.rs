@@ -1,10 +1,12 @@
 //! The phases of a dump: from a running guest to frozen processes and complete images.
 
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
+use mosix_attributes::stat_times;
 use mosix_criu::freezer::Moment;
 use mosix_criu::images::renamed::give_names;
 use mosix_files::trees::{Misnamed, nameless, reopened};
@@ -123,11 +125,12 @@ impl Agent {
     }
 
     fn store_stopped_state(&mut self, images_dir: &Path) -> Result<()> {
+        self.report_processes(Look::Forks)?;
         self.lookups.check()?;
         self.recalls.store_backlog(images_dir)?;
-        if self.recalls.checks_paths() {
-            mosix_attributes::stat_times::store_unread(self.setup.numbers, images_dir)?;
-        }
+        // Only a guest whose paths are checked has seen the start times of the stubs.
+        let starts = if self.recalls.checks_paths() { self.processes.starts() } else { &Default::default() };
+        stat_times::store(&self.freezer.members(), starts, images_dir).context("cannot store its start times")?;
         let waits = self.setup.network.is_some();
         let step = DumpStep::Stopped { waits };
         if waits { self.confirm(step) } else { self.send(FromAgent::Step(step)) }
@@ -145,8 +148,13 @@ impl Agent {
 
     /// Sends home all that it must know of the frozen guest, and returns the state that migrates beside the images.
     fn carried(&mut self) -> Result<Carried> {
-        // The destination assumes that home knows all processes.
-        self.report_forks(Look::Everything)?;
+        self.report_processes(Look::Everything)?;
+        let known: BTreeSet<i32> = self.processes.with_root(self.setup.pid).collect();
+        if let Some(pid) = self.freezer.members().into_iter().find(|pid| !known.contains(pid)) {
+            bail!(
+                "its process {pid} was started beside a debugger or under strict seccomp, and has no stub: the tree can move when that has exited"
+            );
+        }
         if !self.relay().drain_with_overdraft()? {
             bail!(MoveError::transient("the output of the process waits for a slow reader at home; try again later"));
         }

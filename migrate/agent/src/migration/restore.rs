@@ -146,7 +146,7 @@ impl Agent {
         self.files.claim_mappings(&pids, self.recalls.is_home())?;
         self.proxies.await_names()?;
         self.datagrams.arrived(self.setup.pid);
-        self.processes.begin(pids, self.setup.numbers)?;
+        self.processes.begin(pids);
         stat_files::cover(Path::new(&self.setup.images_dir))?;
         self.files.settle(&self.migration.take_served())?;
         self.terminal.begin(&self.setup)

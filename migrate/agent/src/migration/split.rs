@@ -7,6 +7,7 @@
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use mosix_attributes::stat_times;
 use mosix_criu::freezer::{Freezer, Moment};
 use mosix_eligibility::facts::descriptor_key;
 use mosix_protocol::agent::{Carried, DumpStep, FromAgent, PartSpec, Placed, ProtocolError, ServedSpec, Setup, SkeletonSpec, ToAgent};
@@ -81,7 +82,10 @@ fn dump(
     let mut beside = |moment: Moment| {
         let step = match moment {
             Moment::Before => DumpStep::Before,
-            Moment::Stopped => DumpStep::Stopped { waits: false },
+            Moment::Stopped => {
+                stat_times::store(&freezer.members(), &Default::default(), images_dir.as_ref()).context("cannot store its start times")?;
+                DumpStep::Stopped { waits: false }
+            }
             Moment::Held { since } => {
                 criu_dump::all_are_dumped(freezer, images_dir)?;
                 criu_dump::has_no_locks(freezer)?;

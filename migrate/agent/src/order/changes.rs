@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mosix_files::{Hooks, is_in_execve};
 use mosix_sys::{guest_tracer, procfs};
 
-use super::outbound::{Fence, Need};
+use super::outbound::Fence;
 use super::pending_output::Probe;
 
 /// Maximum delay of a recalled delegation, for which init may be waiting in a dump. After 2 s home admits the rival, which would find the file locked.
@@ -20,7 +20,7 @@ pub(crate) fn with_callback(hooks: Hooks, fence: Arc<Fence>, output: Arc<Probe>)
         if !output.is_clear() {
             let begun = Instant::now();
             let blocks_init = |tid| begun.elapsed() >= ABSENCE_TIMEOUT && (output.is_init_absent() || blocks_scan(tid));
-            fence.wait(Need::Output, || caller.map_or_else(|| begun.elapsed() < RECALL_TIMEOUT, |tid| may_wait(tid) && !blocks_init(tid)));
+            fence.wait(|| caller.map_or_else(|| begun.elapsed() < RECALL_TIMEOUT, |tid| may_wait(tid) && !blocks_init(tid)));
         }
     })
 }

@@ -107,8 +107,7 @@ pub(crate) fn may_reveal_change(order: &ToAgent) -> bool {
         | ToAgent::Pending
         | ToAgent::Credit { .. }
         | ToAgent::Take { .. }
-        | ToAgent::Unseen { .. }
-        | ToAgent::Seen { .. }
+        | ToAgent::Forked(..)
         | ToAgent::Root { .. }
         | ToAgent::Dump { .. }
         | ToAgent::GoOn { .. }

@@ -1,4 +1,4 @@
-//! Holds a call until home has the guest's earlier output and new processes.
+//! Holds a call until home has the guest's earlier output.
 //!
 //! Output travels on the group stream, and the call on the file stream. Init counts its messages with output, and home echoes that count behind them.
 //! Home may still be waiting for a slow reader then, which may itself be waiting for the call. So pipes with several writers are served instead.
@@ -21,14 +21,6 @@ const POLL_MS: u8 = 1;
 const MAX_WAITING: usize = 4096;
 /// Maximum delay in [`Fence::wait`]. Init may itself be waiting for the file server.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What home must have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
-    Output,
-    /// Also a stub for each new process.
-    Stubs,
-}
 
 /// Init's end.
 pub(crate) struct Requests {
@@ -67,8 +59,8 @@ impl AsFd for Fence {
 
 impl Requests {
     /// The number of the next request. Fails with `EAGAIN` if there is none, and otherwise if the other end is closed.
-    pub(crate) fn take(&self) -> Result<(u64, Need), Errno> {
-        receive(&self.socket).map(|[number, need]| (number, if need == Need::Stubs as u64 { Need::Stubs } else { Need::Output }))
+    pub(crate) fn take(&self) -> Result<u64, Errno> {
+        receive(&self.socket)
     }
 
     /// Holds a request when all output has been read, and `sent` messages of it are on their way. Returns the count that home must echo.
@@ -82,7 +74,7 @@ impl Requests {
     pub(crate) fn reach(&mut self, count: u64) {
         self.gate.reach(count);
         if let Some(last) = std::iter::from_fn(|| self.gate.release()).last() {
-            transmit(&self.socket, [last]);
+            transmit(&self.socket, last);
         }
     }
 
@@ -94,7 +86,7 @@ impl Requests {
 impl Fence {
     /// See [`mosix_shm::guest::Surroundings::has_output_arrived`].
     pub(crate) fn has_output_arrived(&mut self, tid: i32) -> bool {
-        let request = self.waiting.remove(&tid).or_else(|| self.request(Need::Output));
+        let request = self.waiting.remove(&tid).or_else(|| self.request());
         let has_passed = self.has_passed(request.unwrap_or(u64::MAX));
         if let Some(request) = request.filter(|_| !has_passed) {
             if self.waiting.len() >= MAX_WAITING {
@@ -106,10 +98,10 @@ impl Fence {
     }
 
     /// Blocks until home has what the guest had produced before this call, or until `may_wait` is false.
-    pub(crate) fn wait(&self, need: Need, may_wait: impl Fn() -> bool) {
+    pub(crate) fn wait(&self, may_wait: impl Fn() -> bool) {
         let (begun, mut request) = (Instant::now(), None);
         while begun.elapsed() < TIMEOUT && may_wait() {
-            request = request.or_else(|| self.request(need));
+            request = request.or_else(|| self.request());
             if self.has_passed(request.unwrap_or(u64::MAX)) {
                 return;
             }
@@ -117,12 +109,12 @@ impl Fence {
     }
 
     /// `None`: the socket has no room.
-    fn request(&self, need: Need) -> Option<u64> {
+    fn request(&self) -> Option<u64> {
         // Answers for which nobody has waited must not leave init without room.
         self.take_answers();
         let mut requested = self.requested.lock();
         *requested += 1;
-        transmit(&self.socket, [*requested, need as u64]).then_some(*requested)
+        transmit(&self.socket, *requested).then_some(*requested)
     }
 
     /// Waits for at most [`POLL_MS`].
@@ -134,20 +126,20 @@ impl Fence {
     }
 
     fn take_answers(&self) {
-        while let Ok([request]) = receive(&self.socket) {
+        while let Ok(request) = receive(&self.socket) {
             self.passed.fetch_max(request, SeqCst);
         }
     }
 }
 
-fn transmit<const N: usize>(socket: &OwnedFd, numbers: [u64; N]) -> bool {
-    send(socket, numbers.map(u64::to_ne_bytes).as_flattened(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
+fn transmit(socket: &OwnedFd, number: u64) -> bool {
+    send(socket, &number.to_ne_bytes(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
 }
 
-fn receive<const N: usize>(socket: &OwnedFd) -> Result<[u64; N], Errno> {
-    let mut numbers = [[0; 8]; N];
-    let (length, _) = recv(socket, numbers.as_flattened_mut(), RecvFlags::DONTWAIT)?;
-    if length == 8 * N { Ok(numbers.map(u64::from_ne_bytes)) } else { Err(Errno::PIPE) }
+fn receive(socket: &OwnedFd) -> Result<u64, Errno> {
+    let mut number = [0; 8];
+    let (length, _) = recv(socket, &mut number, RecvFlags::DONTWAIT)?;
+    if length == number.len() { Ok(u64::from_ne_bytes(number)) } else { Err(Errno::PIPE) }
 }
 
 #[cfg(test)]
@@ -158,7 +150,7 @@ mod tests {
     fn a_thread_waits_only_for_the_output_before_its_first_request() {
         let (mut requests, mut fence) = pair().unwrap();
         assert!(!fence.has_output_arrived(7) && !fence.has_output_arrived(8) && !fence.has_output_arrived(7));
-        assert_eq!([requests.take(), requests.take(), requests.take()], [Ok((1, Need::Output)), Ok((2, Need::Output)), Err(Errno::AGAIN)]);
+        assert_eq!([requests.take(), requests.take(), requests.take()], [Ok(1), Ok(2), Err(Errno::AGAIN)]);
         assert_eq!([requests.hold(1, 2), requests.hold(2, 5)], [Some(2), Some(5)]);
         requests.reach(2);
         assert_eq!([7, 8].map(|tid| fence.has_output_arrived(tid)), [true, false]);
@@ -168,11 +160,11 @@ mod tests {
     fn a_wait_needs_no_echo_if_home_has_all_output() {
         let (mut requests, fence) = pair().unwrap();
         requests.reach(3);
-        fence.wait(Need::Output, || false);
+        fence.wait(|| false);
         let init = Mutex::new(requests);
-        fence.wait(Need::Stubs, || {
+        fence.wait(|| {
             let mut requests = init.lock();
-            requests.take().into_iter().for_each(|request| assert_eq!((request, requests.hold(1, 3)), ((1, Need::Stubs), None)));
+            requests.take().into_iter().for_each(|request| assert_eq!((request, requests.hold(1, 3)), (1, None)));
             true
         });
         assert_eq!(fence.passed.load(SeqCst), 1);

@@ -172,5 +172,5 @@ pub(crate) fn reserve_numbers(setup: &Setup, max_tid: i32) -> io::Result<()> {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().subsec_nanos();
     let away = largest / 4 + i32::try_from(clock % u32::try_from(largest / 2).unwrap_or(1)).unwrap_or(0);
     let start = LOWEST + (highest + away) % (largest - 2 * LOWEST).max(1);
-    fs::write("/proc/sys/kernel/ns_last_pid", start.to_string())
+    fs::write(super::pid_cursor::PATH, start.to_string())
 }

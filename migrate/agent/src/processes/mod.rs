@@ -1,45 +1,56 @@
 //! The processes in the guest's PID namespace.
 //!
-//! [`Processes`] tracks the guest's own: [`scan`] finds forks, [`descendants`] watches for exits, and [`signals`] delivers home's signals
-//! in the name of their [`senders`].
+//! [`Processes`] tracks the guest's own: [`family`] reports forks, [`descendants`] watches for exits, [`names`] finds new programs, and
+//! [`signals`] delivers home's signals in the name of their [`senders`].
 //! The other processes give the guest the surroundings that it had at home: [`ancestors`] and [`leaders`] its session and group, [`parent`] its parent
 //! (controlled through [`parent_link`]), and [`proxies`] the rest of home's PIDs. [`stat_files`] keeps start times.
 
 pub(crate) mod ancestors;
 pub(crate) mod cgroups;
 pub(crate) mod descendants;
+pub(crate) mod family;
 pub(crate) mod leaders;
 mod minimal_process;
+mod names;
 mod parent;
 pub(crate) mod parent_link;
-pub(crate) mod pid_range;
+pub(crate) mod pid_cursor;
+mod promises;
 pub(crate) mod proxies;
 mod rest;
-mod scan;
 mod senders;
 mod signals;
 pub(crate) mod stat_files;
 mod stops;
 
-use std::os::fd::BorrowedFd;
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mosix_criu::freezer::Freezer;
-use mosix_protocol::agent::{End, FromAgent, Numbers, Patience, Setup, Usage};
+use mosix_protocol::agent::{End, Fork, ForkResult, FromAgent, Patience, Setup, Usage};
 use nix::unistd::{Pid, getpgid, getsid};
 
 use crate::control::Sink;
 use descendants::Tree;
+use family::{Report, Reports};
+use names::Names;
 pub(crate) use parent::{ParentNews, ParentOrder};
-use pid_range::Cursor;
-use scan::{Census, MOST_PAUSE};
-pub(crate) use scan::{LEAST_PAUSE, Look};
+use promises::Promises;
 
-/// Maximum number of processes reported to home at a time. Further ones run, but have no stub until others have exited.
-const MAX_REPORTED: usize = 512;
-/// Maximum number of scans before an exit, for a guest that forks all the time.
-const MAX_RESCANS: usize = 8;
+/// Interval of the scans while processes come and go. It doubles up to [`MOST_PAUSE`] while nothing happens.
+pub(crate) const LEAST_PAUSE: Duration = Duration::from_millis(10);
+const MOST_PAUSE: Duration = Duration::from_millis(320);
+
+/// How much of what has changed home must learn now. It always learns of forks and process groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Look {
+    Forks,
+    /// Also the names of young processes.
+    Output,
+    Everything,
+}
 
 /// The guest's processes, and what home knows about them. The root's PID is in [`Setup`].
 pub(crate) struct Processes {
@@ -49,12 +60,16 @@ pub(crate) struct Processes {
     pub(crate) senders: senders::Senders,
     /// Status of a stop of the root that is reported when the restore is complete.
     pub(crate) early_stop: Option<i32>,
-    /// The reported processes other than the root.
     descendants: Tree,
-    census: Census,
+    /// A guest at home may have no tracer. The processes that it creates then have no stubs.
+    reports: Reports,
+    promises: Promises,
+    /// The start times of the stubs of the living processes that were started here.
+    starts: BTreeMap<i32, u64>,
+    /// Until the next fork or scan. Most threads exit with their process, and then need no message of their own.
+    exited_threads: Vec<i32>,
+    names: Names,
     stops: stops::Stops,
-    /// `None` until the guest is about to run.
-    cursor: Option<Cursor>,
     rest: rest::Rest,
     scan_due: Instant,
     scan_interval: Duration,
@@ -63,7 +78,7 @@ pub(crate) struct Processes {
 }
 
 impl Processes {
-    pub(crate) fn new(freezer: Freezer) -> Self {
+    pub(crate) fn new(freezer: Freezer, reports: Reports) -> Self {
         Self {
             rest: rest::Rest::new(freezer.dir()),
             freezer,
@@ -71,9 +86,12 @@ impl Processes {
             senders: senders::Senders::default(),
             early_stop: None,
             descendants: Tree::default(),
-            census: Census::default(),
+            reports,
+            promises: Promises::default(),
+            starts: BTreeMap::new(),
+            exited_threads: Vec::new(),
+            names: Names::default(),
             stops: stops::Stops::default(),
-            cursor: None,
             scan_due: Instant::now(),
             scan_interval: LEAST_PAUSE,
             drain_deadline: Patience::default(),
@@ -86,17 +104,25 @@ impl Processes {
         Ok(self.with_root(setup.pid).collect())
     }
 
-    /// The reported processes, and `root`.
+    /// The processes that home knows, and `root`.
     pub(crate) fn with_root(&self, root: i32) -> impl Iterator<Item = i32> {
         self.descendants.pids().chain([root])
     }
 
-    /// Home knows `pids`. New processes get their PIDs from `range`.
-    pub(crate) fn begin(&mut self, pids: Vec<i32>, range: Numbers) -> Result<()> {
-        self.census = Census::of(pids);
+    /// Home knows `pids`.
+    pub(crate) fn begin(&mut self, pids: Vec<i32>) {
+        self.names = Names::of(pids);
         self.stops = stops::Stops::of_restored(self.descendants.pids());
-        self.cursor = Some(Cursor::start(range, ancestors::largest_number()?));
-        Ok(())
+    }
+
+    /// See [`mosix_attributes::stat_times`].
+    pub(crate) fn starts(&self) -> &BTreeMap<i32, u64> {
+        &self.starts
+    }
+
+    /// Readable when [`Self::report`] has something to say.
+    pub(crate) fn report_interest(&self) -> BorrowedFd<'_> {
+        self.reports.as_fd()
     }
 
     /// The time of the next [`Self::scan`].
@@ -106,7 +132,7 @@ impl Processes {
 
     /// Postpones the scan that is due if the guest has been asleep. Returns whether it has done so.
     pub(crate) fn skip_scan(&mut self) -> bool {
-        let is_skipped = self.scan_interval == MOST_PAUSE && !self.census.has_retries() && self.rest.skips_scan();
+        let is_skipped = self.scan_interval == MOST_PAUSE && self.rest.skips_scan();
         if is_skipped {
             self.scan_due = Instant::now() + MOST_PAUSE;
         }
@@ -115,55 +141,71 @@ impl Processes {
 
     /// The periodic scan of a running guest. Its interval doubles while nothing changes.
     pub(crate) fn scan(&mut self, shim: &mut impl Sink) -> Result<()> {
-        if !self.report_forks(Look::Now, true, shim)? {
+        if !self.report(Look::Everything, shim)? {
             self.scan_interval = (self.scan_interval * 2).min(MOST_PAUSE);
         }
         self.scan_due = Instant::now() + self.scan_interval;
-        let stopped = self.census.stopped().filter(|pid| self.descendants.has(*pid));
+        let stopped = self.names.stopped().filter(|pid| self.descendants.has(*pid));
         self.stops.changes(stopped, stops::is_stopped).into_iter().try_for_each(|change| shim.send(change))
     }
 
-    /// Reports new processes, and changes of group or name. Returns whether there was any activity.
-    pub(crate) fn report_forks(&mut self, look: Look, is_running: bool, shim: &mut impl Sink) -> Result<bool> {
-        let has_forked = self.cursor.as_mut().is_some_and(Cursor::has_moved);
-        // A process may be back from the cgroup of a failed split, so only a scan before output relies on the cursor.
-        let has_new = has_forked || self.census.has_noticed() || look != Look::Output;
-        if !is_running || !(has_new || self.census.has_young()) {
-            return Ok(false);
-        }
-        let members = if has_new { self.freezer.members() } else { Vec::new() };
-        let mut changes = self.census.look(&members, look);
-        changes.retain(|change| {
-            let FromAgent::Born(process) = change else { return true };
-            let is_watched =
-                self.descendants.has(process.pid) || self.descendants.len() < MAX_REPORTED && self.descendants.add(process.pid);
-            if !is_watched {
-                self.census.forget(process.pid);
+    /// Tells home what has changed in a running or frozen guest. Returns whether there was any activity.
+    pub(crate) fn report(&mut self, look: Look, shim: &mut impl Sink) -> Result<bool> {
+        // Found first and sent later: another process may have joined the process group of one.
+        let reaped = if look == Look::Output { Vec::new() } else { self.descendants.take_reaped() };
+        let (mut messages, mut forks, mut is_active) = (Vec::new(), Vec::new(), false);
+        while let Some(report) = self.reports.take() {
+            is_active = true;
+            match report {
+                Report::Fork(fork) => forks.push(FromAgent::Fork(fork)),
+                Report::Born(pid) => self.add_born(pid)?,
+                Report::Unused(Fork { is_thread: true, .. }, tid) => self.exited_threads.push(tid),
+                Report::Unused(_, pid) => {
+                    self.promises.take(pid);
+                    messages.extend([FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 }, FromAgent::Reaped(pid)]);
+                }
+                Report::Exited(pid) if self.descendants.has(pid) || self.descendants.has_zombie(pid) => {}
+                Report::Exited(tid) => self.exited_threads.push(tid),
+                Report::Regrouped { pid, pgid, sid } => messages.push(FromAgent::Regrouped { pid, pgid, sid }),
             }
-            is_watched
-        });
-        let is_active = has_forked || !changes.is_empty();
-        changes.into_iter().try_for_each(|change| shim.send(change))?;
+        }
+        // Before the forks, because all of these count against the user's limits at home.
+        messages.extend(reaped.into_iter().map(FromAgent::Reaped));
+        if !self.exited_threads.is_empty() && (look == Look::Everything || !forks.is_empty()) {
+            messages.push(FromAgent::ThreadsExited(std::mem::take(&mut self.exited_threads)));
+        }
+        messages.append(&mut forks);
+        if look != Look::Forks {
+            messages.extend(self.names.changes(look == Look::Output));
+        }
+        is_active |= !messages.is_empty();
+        messages.into_iter().try_for_each(|message| shim.send(message))?;
         if is_active {
             self.scan_soon();
         }
         Ok(is_active)
     }
 
+    /// Passes home's answer on to the tracer.
+    pub(crate) fn answer_fork(&mut self, fork: Fork, result: ForkResult) -> Result<()> {
+        if let (ForkResult::Created { id, start_ticks }, false) = (result, fork.is_thread) {
+            self.promises.add(id, fork.pid, start_ticks);
+        }
+        Ok(self.reports.answer(fork, result)?)
+    }
+
+    fn add_born(&mut self, pid: i32) -> Result<()> {
+        let Some(promise) = self.promises.take(pid) else { return Ok(()) };
+        self.names.add(pid, promise.parent);
+        self.starts.insert(pid, promise.start_ticks);
+        promise.signals.into_iter().for_each(|signal| self.senders.send(pid, signal));
+        self.descendants.add(pid)
+    }
+
     /// Returns to the shortest interval between scans.
     pub(crate) fn scan_soon(&mut self) {
         self.scan_interval = LEAST_PAUSE;
         self.scan_due = self.scan_due.min(Instant::now() + LEAST_PAUSE);
-    }
-
-    /// Home could not create a stub for `pid`.
-    pub(crate) fn mark_without_stub(&mut self, pid: i32) {
-        self.census.not_seen(pid);
-    }
-
-    /// A later attempt has succeeded.
-    pub(crate) fn mark_with_stub(&mut self, pid: i32) {
-        self.census.seen(pid);
     }
 
     /// Handles a wait(2) status of the root. Returns the message for a stop or a continuation; an exit waits until the output is sent.
@@ -174,12 +216,7 @@ impl Processes {
         if libc::WIFCONTINUED(status) {
             return Some(FromAgent::Continued);
         }
-        let end = if libc::WIFEXITED(status) {
-            End::Exited(libc::WEXITSTATUS(status))
-        } else {
-            End::Signaled { signal: libc::WTERMSIG(status), core: libc::WCOREDUMP(status) }
-        };
-        self.root_exit = Some((end, usage));
+        self.root_exit = Some((End::of_status(status), usage));
         None
     }
 
@@ -191,7 +228,7 @@ impl Processes {
     /// Forgets the exited root, and returns the messages for home.
     pub(crate) fn remove_root(&mut self, pid: i32) -> Vec<FromAgent> {
         let Some((end, usage)) = self.root_exit.take() else { return Vec::new() };
-        self.census.forget(pid);
+        self.names.forget(pid);
         let exit = FromAgent::Exited { pid, end, cpu_ms: usage.cpu_us().cast_unsigned() / 1000 };
         vec![FromAgent::Usage(usage), exit]
     }
@@ -206,18 +243,6 @@ impl Processes {
         })
     }
 
-    /// Reports all processes before an exit that may end the last stub, from which home clones the others. A process can fork and exit during a
-    /// scan, so scans are repeated until one finds nothing.
-    pub(crate) fn report_survivors(&mut self, is_running: bool, shim: &mut impl Sink) -> Result<()> {
-        for _ in 0..MAX_RESCANS {
-            let has_changed = self.report_forks(Look::Everything, is_running, shim)?;
-            if !has_changed && !self.cursor.as_mut().is_some_and(Cursor::has_moved) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
     /// Pidfds to poll. There are none while an exit waits for output, because its pidfd would stay readable.
     pub(crate) fn interests(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.descendants.handles().filter(|_| !self.drain_deadline.is_tried())
@@ -228,11 +253,11 @@ impl Processes {
         self.descendants.ended()
     }
 
-    /// Forgets an exited descendant, and returns the message for home. Only its parent, which is here, gets the true status.
+    /// Returns the message for home about an exited descendant.
     pub(crate) fn remove(&mut self, pid: i32) -> FromAgent {
-        self.descendants.forget(pid);
-        self.census.forget(pid);
-        FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 }
+        self.names.forget(pid);
+        self.starts.remove(&pid);
+        FromAgent::Exited { pid, end: self.descendants.bury(pid), cpu_ms: 0 }
     }
 
     /// Whether exits have waited long enough for blocked output. The first call starts the deadline.
@@ -255,32 +280,44 @@ mod tests {
     use super::*;
 
     /// A plain directory serves as the cgroup.
-    fn with_members(pids: &[i32]) -> (Processes, tempfile::TempDir) {
-        let cgroup = tempfile::tempdir().unwrap();
-        std::fs::write(cgroup.path().join("cgroup.procs"), pids.iter().map(|pid| format!("{pid}\n")).collect::<String>()).unwrap();
-        (Processes::new(Freezer::known(cgroup.path())), cgroup)
+    fn traced() -> (Processes, family::Reporter, tempfile::TempDir) {
+        let (cgroup, (reports, reporter)) = (tempfile::tempdir().unwrap(), family::pair().unwrap());
+        (Processes::new(Freezer::known(cgroup.path()), reports), reporter, cgroup)
     }
 
     #[test]
-    fn a_process_is_reported_at_the_second_scan_and_can_then_be_signalled() {
+    fn a_child_gets_the_early_signals_of_its_stub_and_keeps_its_pid_until_it_is_reaped() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let pid = child.id().cast_signed();
-        let ((mut processes, _cgroup), mut sent) = (with_members(&[pid]), Vec::new());
-        processes.scan(&mut sent).unwrap();
-        assert_eq!(sent, []);
-        processes.signal(0, pid, libc::SIGKILL, None, Reach::Unseen, None);
-        processes.scan(&mut sent).unwrap();
-        assert!(matches!(&sent[..], [FromAgent::Born(process)] if process.pid == pid), "{sent:?}");
-        processes.signal(0, pid, libc::SIGTERM, None, Reach::Unseen, None);
+        let (pid, fork) = (child.id().cast_signed(), Fork { tid: 7, pid: 7, is_thread: false });
+        let ((mut processes, tracer, _cgroup), mut sent) = (traced(), Vec::new());
+        processes.answer_fork(fork, ForkResult::Created { id: pid, start_ticks: 5 }).unwrap();
+        processes.signal(7, pid, libc::SIGTERM, None, Reach::Alone, None);
+        assert!(tracer.take().is_some() && child.try_wait().unwrap().is_none());
+        tracer.send(Report::Born(pid)).unwrap();
+        while processes.exited().is_empty() {
+            processes.report(Look::Forks, &mut sent).unwrap();
+        }
+        let end = End::Signaled { signal: libc::SIGTERM, core: false };
+        assert_eq!(processes.remove(pid), FromAgent::Exited { pid, end, cpu_ms: 0 });
+        assert!(!processes.report(Look::Forks, &mut sent).unwrap());
         assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGTERM));
-        assert_eq!(processes.exited(), [pid]);
-        assert_eq!(processes.remove(pid), FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 });
-        assert_eq!(processes.interests().count(), 0);
+        processes.report(Look::Forks, &mut sent).unwrap();
+        assert_eq!(sent, [FromAgent::Reaped(pid)]);
+    }
+
+    #[test]
+    fn unused_ids_are_freed_before_the_next_fork() {
+        let ((mut processes, tracer, _cgroup), mut sent) = (traced(), Vec::new());
+        let [fork, thread] = [false, true].map(|is_thread| Fork { tid: 7, pid: 7, is_thread });
+        [Report::Unused(thread, 8), Report::Fork(fork), Report::Unused(fork, 9)].into_iter().for_each(|it| tracer.send(it).unwrap());
+        processes.report(Look::Forks, &mut sent).unwrap();
+        let exited = FromAgent::Exited { pid: 9, end: End::Exited(0), cpu_ms: 0 };
+        assert_eq!(sent, [exited, FromAgent::Reaped(9), FromAgent::ThreadsExited(vec![8]), FromAgent::Fork(fork)]);
     }
 
     #[test]
     fn scans_of_an_idle_guest_slow_down_to_a_limit() {
-        let (mut processes, _cgroup) = with_members(&[]);
+        let (mut processes, _tracer, _cgroup) = traced();
         processes.scan(&mut Vec::new()).unwrap();
         assert_eq!(processes.scan_interval, LEAST_PAUSE * 2);
         (0..20).for_each(|_| processes.scan(&mut Vec::new()).unwrap());
@@ -289,7 +326,7 @@ mod tests {
 
     #[test]
     fn a_stop_of_the_root_is_reported_at_once_and_its_exit_is_kept() {
-        let (mut processes, _cgroup) = with_members(&[]);
+        let (mut processes, _tracer, _cgroup) = traced();
         assert_eq!(
             processes.root_status(libc::W_STOPCODE(libc::SIGTSTP), Usage::default()),
             Some(FromAgent::Stopped { signal: libc::SIGTSTP })

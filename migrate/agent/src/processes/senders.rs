@@ -30,6 +30,15 @@ struct Sender {
     has_stand_in: bool,
 }
 
+/// A signal from home.
+#[derive(Clone, Copy)]
+pub(super) struct Signal {
+    pub(super) signo: i32,
+    /// That of sigqueue(3).
+    value: Option<i64>,
+    sender: Option<Sender>,
+}
+
 #[derive(Default)]
 pub(crate) struct Senders {
     next: Option<Sender>,
@@ -49,16 +58,18 @@ impl Senders {
         self.of_groups.contains(&sender)
     }
 
-    /// `targets` are as for kill(2). Errors mean that they have exited.
-    pub(super) fn send(&mut self, targets: &[i32], signo: i32, value: Option<i64>) {
-        let sender = self.next.take();
-        for &target in targets {
-            if let Some(value) = value {
-                let info = SigInfo::queued(signo, value.cast_unsigned());
-                let _ = queue_signal(target, &sender.map_or(info, |sender| info.from_process(sender.pid, sender.uid)));
-            } else if !sender.is_some_and(|sender| self.kill_as(sender, target, signo)) {
-                let _ = kill(target, signo);
-            }
+    /// The next signal, with the sender that has been named for it.
+    pub(super) fn next(&mut self, signo: i32, value: Option<i64>) -> Signal {
+        Signal { signo, value, sender: self.next.take() }
+    }
+
+    /// `target` is as for kill(2). An error means that it has exited.
+    pub(super) fn send(&mut self, target: i32, Signal { signo, value, sender }: Signal) {
+        if let Some(value) = value {
+            let info = SigInfo::queued(signo, value.cast_unsigned());
+            let _ = queue_signal(target, &sender.map_or(info, |sender| info.from_process(sender.pid, sender.uid)));
+        } else if !sender.is_some_and(|sender| self.kill_as(sender, target, signo)) {
+            let _ = kill(target, signo);
         }
     }
 

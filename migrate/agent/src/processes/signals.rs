@@ -8,23 +8,17 @@ use super::Processes;
 impl Processes {
     /// Ignores a `pid` that home does not know. `foreground` is the foreground group of the guest's terminal.
     pub(crate) fn signal(&mut self, root: i32, pid: i32, signo: i32, value: Option<i64>, reach: Reach, foreground: Option<Pid>) {
-        let process = Pid::from_raw(pid);
-        let targets = match (reach, value.map(i32::try_from)) {
-            (Reach::Group, Some(Ok(group @ 2..))) => vec![-group],
-            _ if !(pid == root && self.root_exit.is_none() || self.descendants.has(pid)) => Vec::new(),
+        let signal = self.senders.next(signo, value.filter(|_| reach != Reach::Group));
+        // A process that is about to be forked is in the group of its parent.
+        let pid = self.promises.parent_of(pid).filter(|_| reach == Reach::Group).unwrap_or(pid);
+        let target = match (reach, value.map(i32::try_from)) {
+            (Reach::Group, Some(Ok(group @ 2..))) => -group,
+            _ if !(pid == root && self.root_exit.is_none() || self.descendants.has(pid)) => return self.promises.keep(pid, signal),
             // One call for the group: a shell must have its own signal before it sees its children die.
-            (Reach::Group, _) => vec![self.group_for_keys(process, foreground).map_or(pid, |group| -group.as_raw())],
-            (Reach::Unseen, _) => [process].into_iter().chain(self.group_members_without_stub(root, process)).map(Pid::as_raw).collect(),
-            (Reach::Alone, _) => vec![pid],
+            (Reach::Group, _) => self.group_for_keys(Pid::from_raw(pid), foreground).map_or(pid, |group| -group.as_raw()),
+            (Reach::Alone, _) => pid,
         };
-        self.senders.send(&targets, signo, value.filter(|_| reach != Reach::Group));
-    }
-
-    /// A signal to the group at home does not reach these processes.
-    fn group_members_without_stub(&self, root: i32, member: Pid) -> Vec<Pid> {
-        let Ok(group) = getpgid(Some(member)) else { return Vec::new() };
-        let without_stub = self.freezer.members().into_iter().filter(|pid| *pid != root && !self.census.is_seen(*pid));
-        without_stub.map(Pid::from_raw).filter(|pid| getpgid(Some(*pid)) == Ok(group)).collect()
+        self.senders.send(target, signal);
     }
 
     /// The group for a signal from the keyboard. A shell in the guest may have given the terminal to a job that home's terminal does not know.

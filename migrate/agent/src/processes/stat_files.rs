@@ -1,4 +1,5 @@
 //! Covers `/proc/PID/stat` of each restored process with a file that has its [times](mosix_attributes::stat_times) from before the move.
+//! That of a process which was started here is covered when the guest opens it, and has the start time of its stub.
 //! `/proc/PID/status` is covered when the guest opens it, by a file that does not show the tracer: some programs would take that for a debugger.
 //!
 //! A child of init serves these files through FUSE. It learns the times from the name by which init looks a file up. The kernel removes each
@@ -36,6 +37,9 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 const FIRST_INODE: u64 = 2;
 /// Inode number of the status of process 0.
 const FIRST_STATUS: u64 = 1 << 32;
+/// The inode number of the stat file of a process that was started here has this bit, then its start time, then its PID.
+const STARTED: u64 = 1 << 63;
+const PID_BITS: u32 = 22;
 const NONE: Option<&str> = None;
 
 fn directory() -> PathBuf {
@@ -67,11 +71,23 @@ pub(crate) fn cover(images_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Does nothing if the process has exited, or there is no server.
+/// Does nothing for a process in a user namespace, for which the kernel translates the IDs in that file.
 pub(crate) fn cover_status(pid: i32) {
-    let path = format!("/proc/{pid}/status");
-    if statfs(path.as_str()).is_ok_and(|found| found.filesystem_type() == PROC_SUPER_MAGIC) {
-        let _ = mount(Some(&directory().join(pid.to_string())), path.as_str(), NONE, MsFlags::MS_BIND, NONE);
+    let users = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/user")).ok();
+    if users(&pid.to_string()) == users("self") {
+        cover_once(&format!("/proc/{pid}/status"), &pid.to_string());
+    }
+}
+
+/// For a process that was started here.
+pub(crate) fn cover_start(pid: i32, start_ticks: u64) {
+    cover_once(&format!("/proc/{pid}/stat"), &format!("{pid}-{start_ticks}"));
+}
+
+/// Does nothing if the process has been reaped, or there is no server.
+fn cover_once(path: &str, name: &str) {
+    if statfs(path).is_ok_and(|found| found.filesystem_type() == PROC_SUPER_MAGIC) {
+        let _ = mount(Some(&directory().join(name)), path, NONE, MsFlags::MS_BIND, NONE);
     }
 }
 
@@ -107,6 +123,9 @@ impl Filesystem for StatFiles {
         if let [pid @ ..FIRST_STATUS] = numbers[..] {
             return reply.entry(&FOREVER, &attributes(INodeNo(FIRST_STATUS + pid)), Generation(0));
         }
+        if let [pid, start] = numbers[..] {
+            return reply.entry(&FOREVER, &attributes(INodeNo(STARTED | start << PID_BITS | pid)), Generation(0));
+        }
         let (1, &[pid, start, a, b, c, d]) = (request.pid(), &numbers[..]) else { return reply.error(Errno::ENOENT) };
         let files = &mut self.state().files;
         reply.entry(&FOREVER, &attributes(INodeNo(FIRST_INODE + files.len() as u64)), Generation(0));
@@ -141,10 +160,11 @@ impl Filesystem for StatFiles {
         let State { files, lines, .. } = &mut *self.state();
         let line = lines.entry(handle.0).or_default();
         if offset == 0 || line.is_empty() {
-            let file = files.get(node.0.wrapping_sub(FIRST_INODE) as usize);
-            let new = match node.0.checked_sub(FIRST_STATUS) {
-                Some(pid) => original(pid, "status", request).ok().map(without_tracer),
-                None => file.and_then(|(pid, times)| Some(times.apply(&original(*pid, "stat", request).ok()?))),
+            let started =
+                (node.0 & STARTED != 0).then(|| (node.0 % (1 << PID_BITS), Times { start: (node.0 - STARTED) >> PID_BITS, cpu: [0; 4] }));
+            let new = match started.or_else(|| files.get(node.0.wrapping_sub(FIRST_INODE) as usize).copied()) {
+                Some((pid, times)) => original(pid, "stat", request).ok().map(|line| times.apply(&line)),
+                None => original(node.0.wrapping_sub(FIRST_STATUS), "status", request).ok().map(without_tracer),
             };
             let Some(new) = new else { return reply.error(Errno::ESRCH) };
             *line = new;

@@ -10,7 +10,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use mosix_eligibility::calls::CLONE3_RECALLS;
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_sys::{procfs, sys};
 use nix::sys::statfs::{self, FsType};
@@ -88,13 +87,6 @@ pub(super) fn lock(tid: i32, fd: i32) -> Option<String> {
     let path = fs::read_link(&link).ok().filter(|path| path.is_absolute())?;
     let is_own_copy = || class_of(&path, libc::S_IFREG) == Class::Identical && Keeper::of(&link) == Some(Keeper::Kernel);
     (!fs::metadata(&link).ok()?.is_file() || is_own_copy()).then(|| path.display().to_string())
-}
-
-/// clone3(2). The flags are the first field of its arguments.
-pub(super) fn clone(tid: i32, arguments: u64) -> Option<String> {
-    let mut flags = [0; 8];
-    sys::read_memory(tid, arguments, &mut flags).ok()?;
-    (u64::from_ne_bytes(flags) & CLONE3_RECALLS != 0).then(String::new)
 }
 
 /// The address of a Unix socket.

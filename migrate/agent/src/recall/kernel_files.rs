@@ -5,10 +5,10 @@ mod table;
 use std::collections::VecDeque;
 use std::path::Path;
 
-use mosix_attributes::stat_times;
-use mosix_protocol::agent::{HeldCall, Numbers, Stay};
+use mosix_protocol::agent::{HeldCall, Stay};
 use mosix_sys::{procfs, sys};
 
+use super::births::Births;
 use super::notifier::Held;
 use table::Subject;
 
@@ -24,11 +24,12 @@ pub(super) enum Need {
     Home(HeldCall),
     /// The `status` of this process must not show its tracer.
     Status(i32),
+    /// The `stat` of this process must have the start time of its stub.
+    Stat(i32, u64),
 }
 
+#[derive(Default)]
 pub(super) struct Lookups {
-    /// The PIDs that home keeps free for the guest.
-    numbers: Numbers,
     /// Threads that are about to search for one of this kernel's own file systems, each with the mount table that it will read.
     searches: VecDeque<(i32, &'static str)>,
     /// The thread that has last read this node's I/O counters.
@@ -36,12 +37,8 @@ pub(super) struct Lookups {
 }
 
 impl Lookups {
-    pub(super) fn new(numbers: Numbers) -> Self {
-        Self { numbers, searches: VecDeque::new(), monitor: None }
-    }
-
     /// `None`: the call has no path, or may run at once.
-    pub(super) fn examine(&mut self, call: &Held) -> Option<Need> {
+    pub(super) fn examine(&mut self, call: &Held, births: &Births) -> Option<Need> {
         let (argument, reads) = match i64::from(call.number) {
             libc::SYS_open | libc::SYS_chdir => (0, true),
             libc::SYS_openat | libc::SYS_openat2 => (1, true),
@@ -54,24 +51,22 @@ impl Lookups {
         let length = sys::read_memory(call.tid, call.arguments[argument], &mut bytes).ok()?;
         let path = bytes[..length].split(|byte| *byte == 0).next().filter(|path| PREFIXES.iter().any(|prefix| path.starts_with(prefix)))?;
         let path = String::from_utf8_lossy(path);
-        if !self.is_local(call.tid, &path, reads) {
+        if !self.is_local(call.tid, &path, reads, births) {
             // Many programs examine the machine only while they start.
             return Some(Need::Home(HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("a lookup", &path, false) }));
         }
-        match path.strip_prefix("/proc/")?.strip_suffix("/status").filter(|_| reads)? {
-            "self" => super::examine::process_of(call.tid),
-            number => number.parse().ok(),
-        }
-        .map(Need::Status)
+        let (process, name) =
+            path.strip_prefix("/proc/")?.split_once('/').filter(|(_, name)| reads && ["status", "stat"].contains(name))?;
+        let pid = if process == "self" { super::examine::process_of(call.tid) } else { process.parse().ok() }?;
+        Some(if name == "status" { Need::Status(pid) } else { Need::Stat(pid, births.start_of(pid)?) })
     }
 
-    fn is_local(&mut self, tid: i32, path: &str, reads: bool) -> bool {
+    fn is_local(&mut self, tid: i32, path: &str, reads: bool, births: &Births) -> bool {
         let is_local = match table::subject(path, reads) {
             Subject::Local => true,
-            Subject::Process(pid) if reads && self.numbers.contains(pid) && would_remember_start(tid, pid, path) => false,
             // The agent's own processes and the proxies have no filter.
-            Subject::Process(pid) => procfs::status(pid).map_or(self.numbers.contains(pid), |status| status.seccomp),
-            Subject::Existence(pid) => self.numbers.contains(pid) || Path::new(&format!("/proc/{pid}")).exists(),
+            Subject::Process(pid) => procfs::status(pid).map_or(births.start_of(pid).is_some(), |status| status.seccomp),
+            Subject::Existence(pid) => births.start_of(pid).is_some() || Path::new(&format!("/proc/{pid}")).exists(),
             Subject::Disk if self.monitor == Some(tid) => true,
             Subject::Counters | Subject::Disk => {
                 self.monitor = is_dask_worker(tid).then_some(tid);
@@ -98,19 +93,10 @@ impl Lookups {
     }
 }
 
-/// See [`stat_times`].
-fn would_remember_start(tid: i32, pid: i32, path: &str) -> bool {
-    path == format!("/proc/{pid}/stat") && procfs::status(pid).is_ok() && reads_start_times(tid)
-}
-
 /// Such a worker polls the I/O counters twice a second, only for its dashboard. A recall would keep it at home.
 fn is_dask_worker(tid: i32) -> bool {
     const MODULES: [&str; 3] = ["/psutil/_psutil_linux.", "/tornado/speedups.", "/msgpack/_cmsgpack."];
     procfs::text(tid, "maps").is_ok_and(|maps| MODULES.iter().all(|module| maps.contains(module)))
-}
-
-fn reads_start_times(tid: i32) -> bool {
-    procfs::text(tid, "maps").is_ok_and(|maps| procfs::maps(&maps).any(|entry| stat_times::is_reader(entry.name.as_bytes())))
 }
 
 fn has_selinux() -> bool {

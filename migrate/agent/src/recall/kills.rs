@@ -8,13 +8,12 @@ use std::sync::mpsc::Receiver;
 
 use mosix_protocol::agent::kill::KillResult;
 use mosix_sys::{procfs, sys};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use rustix::net::RecvFlags;
+use serde::{Deserialize, Serialize};
 
 use super::notifier::{Held, Notifier};
+use crate::packets::{self, receive, transmit};
 
-/// Size of the largest packet, with room to spare.
-const MAX_PACKET_BYTES: usize = 64;
 /// Offsets of `si_code` and `si_value` in `siginfo_t`.
 const CODE: usize = 8;
 const VALUE: usize = 24;
@@ -63,7 +62,7 @@ pub(super) struct Forwarder {
 }
 
 pub(super) fn pair() -> io::Result<(Requests, Forwarder)> {
-    let (socket, inits) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+    let (socket, inits) = packets::pair()?;
     Ok((Requests { socket: inits, _peer: socket.try_clone()? }, Forwarder { socket }))
 }
 
@@ -113,14 +112,4 @@ fn queued_value(tid: i32, info: u64) -> Option<u64> {
     sys::read_memory(tid, info, &mut bytes).ok()?;
     let value = u64::from_ne_bytes(*bytes.last_chunk()?);
     bytes[CODE..].starts_with(&libc::SI_QUEUE.to_ne_bytes()).then_some(value)
-}
-
-fn transmit(socket: &OwnedFd, message: &impl Serialize) -> io::Result<usize> {
-    Ok(send(socket, &postcard::to_stdvec(message).map_err(io::Error::other)?, SendFlags::NOSIGNAL)?)
-}
-
-fn receive<T: DeserializeOwned>(socket: &OwnedFd, flags: RecvFlags) -> Option<T> {
-    let mut packet = [0; MAX_PACKET_BYTES];
-    let (length, _) = rustix::io::retry_on_intr(|| recv(socket, &mut packet[..], flags)).ok()?;
-    postcard::from_bytes(packet.get(..length)?).ok()
 }

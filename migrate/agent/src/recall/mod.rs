@@ -10,7 +10,7 @@
 //!
 //! [`supervisor`] traces the guest, and gets the calls that its seccomp filter holds ([`program`]). [`special`] gets those that open a FIFO or device in
 //! a served directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
-//! prepare calls that then run here, and [`status`] corrects results. A guest that is at home is never recalled;
+//! prepare calls that then run here, [`forks`] gets new IDs from home, and [`status`] corrects results. A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
 //! A held call is cancelled before it takes effect, and the copy makes it again ([`departure`]). The rest of the group runs
@@ -19,9 +19,11 @@
 
 pub(crate) mod anchors;
 mod backlog;
+mod births;
 pub(crate) mod departure;
 pub(crate) mod examine;
 mod fifos;
+pub(crate) mod forks;
 mod kernel_files;
 pub(crate) mod kills;
 mod listening;
@@ -55,6 +57,7 @@ use mosix_sys::guest_tracer::{RECORD, Request};
 use mosix_sys::seccomp;
 
 use crate::home_memory::HomeMemory;
+use crate::processes::family::Reporter;
 use backlog::Backlog;
 use supervisor::Helpers;
 
@@ -128,9 +131,15 @@ pub(crate) struct Recalls {
 
 impl Recalls {
     /// Starts the supervisor if the guest needs one. The caller must have one thread.
-    pub(crate) fn start(setup: &Setup, surroundings: &Surroundings, files: FileLayout, memory_link: Option<UnixStream>) -> Result<Self> {
+    pub(crate) fn start(
+        setup: &Setup,
+        surroundings: &Surroundings,
+        files: FileLayout,
+        memory_link: Option<UnixStream>,
+        family: Reporter,
+    ) -> Result<Self> {
         let is_home = surroundings.is_home();
-        // The way home must stay open. A filter that CRIU inherits from the shim can fail the restore, so signals alone do not justify another.
+        // The way home must stay open. A filter that CRIU inherits from the shim can fail the restore, so only a network justifies another.
         let is_harmless = |site: &Site| site.wants_filter && seccomp::own_filters("self") == 0;
         if !surroundings.site.is_some_and(|site| !is_home || setup.network.is_some() || is_harmless(&site)) {
             return Ok(Self { is_home, ..Self::default() });
@@ -145,8 +154,9 @@ impl Recalls {
         let (backlog, waiting) = backlog::pair(is_home).context("cannot create a socket to the supervisor of system calls")?;
         let (kills, forwarder) = kills::pair().context("cannot create a socket to the supervisor of system calls")?;
         let (memory, server) = memory_link.filter(|_| !is_home).map(HomeMemory::with_server).transpose()?.unzip();
-        let starting = supervisor::start(setup, surroundings, Helpers { waiting, kills: forwarder, memory: server }, files.checks_paths)
-            .context("cannot start the supervisor of system calls")?;
+        let starting =
+            supervisor::start(setup, surroundings, Helpers { waiting, kills: forwarder, family, memory: server }, files.checks_paths)
+                .context("cannot start the supervisor of system calls")?;
         let (bell, kills, memory) = (Some(bell), Some(Rc::new(kills)), memory.unwrap_or_default());
         Ok(Self { is_home, starting: Some(starting), bell, backlog, files, fifos, kills, memory, ..Self::default() })
     }

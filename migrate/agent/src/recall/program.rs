@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use mosix_criu::images::supervised;
 use mosix_eligibility::calls::filter;
-use mosix_protocol::agent::{Numbers, Placed, Setup};
+use mosix_protocol::agent::{Placed, Setup};
 use mosix_protocol::shared_memory::Kind;
 use mosix_transfer::exec::Exec;
 
@@ -38,11 +38,7 @@ fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_c
         (true, true) => filter::at_home(),
         (true, false) => filter::only_signals(),
     });
-    let Numbers { first, count } = setup.numbers;
-    // A process group whose leader was forked here has no members outside the guest; those that have left have placeholders.
-    let end = first.saturating_add(count);
-    let own: Vec<_> = [first..end, 1 - end..1 - first].into_iter().chain(pids.iter().map(|pid| *pid..pid + 1)).collect();
-    let program = filter::with_exemptions(&program, &own, has_network);
+    let program = filter::with_exemptions(&filter::with_family_calls(&program), pids, has_network);
     let has_other_devices = files.checks_paths || !placed.is_empty();
     let program = filter::with_preparations(&program, has_other_devices, &shared_descriptors(&files.shared, placed));
     let program =

@@ -59,7 +59,7 @@ impl Starts {
         if !has_run {
             notifier.run(call);
         }
-        // Init may be in its longest pause between scans, and the process needs a stub.
+        // Init may be in its longest pause between scans, and the stub needs the new name.
         if self.woken.is_none_or(|woken| woken.elapsed() >= LEAST_PAUSE) {
             self.woken = Some(Instant::now());
             register::ring();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::offset_of;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use libc::{stat, statx};
@@ -25,23 +25,30 @@ static DEVICES: OnceLock<Devices> = OnceLock::new();
 struct Devices {
     /// That of home's trees, whose files are marked by their block sizes.
     trees: Option<u64>,
-    at_home: BTreeMap<u64, u64>,
+    /// Empty for a mount of files that home serves one by one, until the guest first asks about one of them.
+    at_home: BTreeMap<u64, OnceLock<u64>>,
 }
 
 impl Devices {
-    /// Takes a round trip for each mount of files that home serves one by one. Init has a copy of each such descriptor.
-    fn ask() -> Self {
+    fn list() -> Self {
         let of_root = devices_of(std::process::id().cast_signed());
-        let mut devices = Self { trees: of_root.first().map(|(own, _)| *own), at_home: of_root.into_iter().collect() };
-        for link in procfs::fds(1).unwrap_or_default().into_iter().map(|fd| format!("/proc/1/fd/{fd}")) {
-            let link = Path::new(&link);
-            let is_served = std::fs::read_link(link).is_ok_and(|path| is_served_file(&path)) && !is_served_pipe(link);
-            let found = is_served.then(|| rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()).flatten();
-            let own = found.map(|it| libc::makedev(it.stx_dev_major, it.stx_dev_minor)).filter(|own| !devices.at_home.contains_key(own));
-            devices.at_home.extend(own.and_then(|own| Some((own, device_at_home(link)?))));
-        }
-        devices
+        let (trees, served) = (of_root.first().map(|(own, _)| *own), served_files().map(|(own, _)| (own, OnceLock::new())));
+        Self { trees, at_home: served.chain(of_root.into_iter().map(|(own, homes)| (own, homes.into()))).collect() }
     }
+}
+
+/// The device and a path of each file that home serves by itself. Init has a copy of each such descriptor.
+fn served_files() -> impl Iterator<Item = (u64, PathBuf)> {
+    let links = procfs::fds(1).unwrap_or_default().into_iter().map(|fd| PathBuf::from(format!("/proc/1/fd/{fd}")));
+    links.filter(|link| std::fs::read_link(link).is_ok_and(|path| is_served_file(&path)) && !is_served_pipe(link)).filter_map(|link| {
+        let found = rustix::fs::statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
+        Some((libc::makedev(found.stx_dev_major, found.stx_dev_minor), link))
+    })
+}
+
+/// Takes a round trip.
+fn ask_home(own: u64) -> u64 {
+    served_files().filter(|(device, _)| *device == own).find_map(|(_, link)| device_at_home(&link)).unwrap_or(own)
 }
 
 /// The size of a structure, and the offsets of its fields.
@@ -77,7 +84,7 @@ pub(super) fn correct_at_once(call: &Held) -> bool {
         let mut kind = [0; 8];
         return sys::read_memory(call.tid, call.arguments[1], &mut kind).is_err() || i64::from_ne_bytes(kind) != libc::FUSE_SUPER_MAGIC;
     }
-    DEVICES.get().is_some_and(|devices| correct_stat(call, devices, |_, _| None).is_some())
+    DEVICES.get().is_some_and(|devices| correct_stat(call, devices, |_| None, |_, _| None).is_some())
 }
 
 /// Corrects the result, and lets the thread go on.
@@ -85,13 +92,19 @@ pub(super) fn answer(notifier: &Notifier, call: &Held) {
     if STATFS_CALLS.contains(&call.number.into()) {
         correct_statfs(notifier, call);
     } else {
-        correct_stat(call, DEVICES.get_or_init(Devices::ask), |device, node| numbers_at_home(node).or(Some((device, node))));
+        let of_marked = |device, node| numbers_at_home(node).or(Some((device, node)));
+        correct_stat(call, DEVICES.get_or_init(Devices::list), |own| Some(ask_home(own)), of_marked);
     }
     notifier.run(call);
 }
 
-/// `None` if `ask` returns that.
-fn correct_stat(call: &Held, devices: &Devices, ask: impl FnOnce(u64, u64) -> Option<(u64, u64)>) -> Option<()> {
+/// `None` if one of the functions returns that; see [`corrected`].
+fn correct_stat(
+    call: &Held,
+    devices: &Devices,
+    ask_home: impl FnOnce(u64) -> Option<u64>,
+    ask: impl FnOnce(u64, u64) -> Option<(u64, u64)>,
+) -> Option<()> {
     let (layout, address) = match i64::from(call.number) {
         libc::SYS_statx => (&STATX, call.arguments[4]),
         libc::SYS_newfstatat => (&STAT, call.arguments[2]),
@@ -100,14 +113,20 @@ fn correct_stat(call: &Held, devices: &Devices, ask: impl FnOnce(u64, u64) -> Op
     let mut status = vec![0; layout.bytes];
     // After an error nobody can read the structure.
     if sys::read_memory(call.tid, address, &mut status).is_ok() {
-        let new = corrected(&status, layout, devices, ask)?;
+        let new = corrected(&status, layout, devices, ask_home, ask)?;
         let _ = (new != status).then(|| sys::write_memory(call.tid, address, &new));
     }
     Some(())
 }
 
-/// `ask` gets the usual device and the inode of a marked file, and returns its own.
-fn corrected(status: &[u8], layout: &Layout, devices: &Devices, ask: impl FnOnce(u64, u64) -> Option<(u64, u64)>) -> Option<Vec<u8>> {
+/// `ask_home` gets a device of this node, and returns home's. `ask` gets the usual device and the inode of a marked file, and returns its own.
+fn corrected(
+    status: &[u8],
+    layout: &Layout,
+    devices: &Devices,
+    ask_home: impl FnOnce(u64) -> Option<u64>,
+    ask: impl FnOnce(u64, u64) -> Option<(u64, u64)>,
+) -> Option<Vec<u8>> {
     let (word, mut new) = (|at: usize| status[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word)), status.to_vec());
     let mut put = |at: usize, bytes: &[u8]| new[at..at + bytes.len()].copy_from_slice(bytes);
     if word(layout.blocks) == PIPE_BLOCKS {
@@ -117,7 +136,8 @@ fn corrected(status: &[u8], layout: &Layout, devices: &Devices, ask: impl FnOnce
     // `struct statx` has the major and the minor number in a field each.
     let (is_split, field) = (layout.bytes == STATX.bytes, word(layout.device));
     let own = if is_split { libc::makedev(field as u32, (field >> 32) as u32) } else { field };
-    if let Some(&usual) = devices.at_home.get(&own) {
+    if let Some(known) = devices.at_home.get(&own) {
+        let usual = known.get().copied().or_else(|| ask_home(own).map(|homes| *known.get_or_init(|| homes)))?;
         let mark = (devices.trees == Some(own)).then(|| word(layout.block_size) as u32);
         let numbers = (usual, word(layout.inode));
         let (device, inode) = if mark.is_none_or(|mark| mark == PLAIN_BLOCK_BYTES) { numbers } else { ask(numbers.0, numbers.1)? };
@@ -157,8 +177,8 @@ mod tests {
         let places = [(layout.device, 8), (layout.inode, 8), (layout.mode, 2), (layout.block_size, 4), (layout.blocks, 8)];
         let mut status = vec![0; layout.bytes];
         places.iter().zip(fields).for_each(|((at, bytes), value)| status[*at..at + bytes].copy_from_slice(&value.to_le_bytes()[..*bytes]));
-        let devices = Devices { trees: Some(40), at_home: BTreeMap::from([(40, libc::makedev(8, 1)), (41, 50)]) };
-        let new = corrected(&status, layout, &devices, |_, _| asked)?;
+        let devices = Devices { trees: Some(40), at_home: BTreeMap::from([(40, libc::makedev(8, 1).into()), (41, OnceLock::new())]) };
+        let new = corrected(&status, layout, &devices, |_| Some(50), |_, _| asked)?;
         Some(places.map(|(at, bytes)| new[at..at + bytes].iter().rfold(0, |value, byte| value << 8 | u64::from(*byte))))
     }
 

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
@@ -20,6 +20,8 @@ use mosix_tracer::{Answer, Requests};
 use nix::sched::{CloneFlags, setns};
 
 use super::backlog::Waiting;
+use super::births::Births;
+use super::forks::Forks;
 use super::kernel_files::Need;
 use super::kills::Forwarder;
 use super::listening::{self, Namespaces};
@@ -32,6 +34,7 @@ use super::{
 use crate::home_memory::{buffers, server};
 use crate::network::lookups;
 use crate::processes::ancestors::{ignore_terminal_signals, reserve_numbers};
+use crate::processes::family::Reporter;
 use crate::processes::stat_files;
 use crate::sys::{self, Fork};
 
@@ -39,6 +42,7 @@ use crate::sys::{self, Fork};
 pub(super) struct Helpers {
     pub(super) waiting: Waiting,
     pub(super) kills: Forwarder,
+    pub(super) family: Reporter,
     pub(super) memory: Option<server::Ends>,
 }
 
@@ -58,8 +62,9 @@ fn exit(result: Result<()>) -> ! {
 }
 
 fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_paths: bool, ready: PipeWriter) -> Result<()> {
-    let Helpers { mut waiting, kills, memory } = helpers;
-    let own = [surroundings.network.as_raw_fd(), waiting.socket().as_raw_fd(), kills.descriptor(), ready.as_raw_fd()];
+    let Helpers { mut waiting, kills, family, memory } = helpers;
+    let own =
+        [surroundings.network.as_raw_fd(), waiting.socket().as_raw_fd(), kills.descriptor(), family.as_fd().as_raw_fd(), ready.as_raw_fd()];
     sys::close_all_but(&own.into_iter().chain(memory.iter().flat_map(server::Ends::descriptors)).collect::<Vec<_>>())?;
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
@@ -70,17 +75,17 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
     setns(namespaces.node, CloneFlags::CLONE_NEWNET).context("cannot enter this node's network namespace")?;
     let (is_home, has_network, (notifier, jobs)) = (surroundings.is_home(), setup.network.is_some(), Notifier::new()?);
     let ((others, queued), (signals, queued_signals), (files, queued_files)) = (channel(), channel(), channel());
-    let notifier = &notifier;
+    let (notifier, forks) = (&notifier, Forks::new(family, is_home).context("cannot choose the PIDs of the guest")?);
     std::thread::scope(|scope| {
         // A signal waits for init, which may itself be waiting for one of the other calls.
         scope.spawn(move || kills.serve(notifier, queued_signals));
         scope.spawn(move || queued_files.into_iter().for_each(|work: FileWork| work.answer(notifier)));
         let (semaphores, server) = memory.map(|ends| ends.into_server(notifier)).unzip();
         server.into_iter().for_each(|server| drop(scope.spawn(server)));
-        let paths = checks_paths.then(|| kernel_files::Lookups::new(setup.numbers));
+        let paths = checks_paths.then(kernel_files::Lookups::default);
         let sorter = Sorter { has_network, paths, semaphores, signals, files, others };
         let tracer = std::thread::Builder::new().name(guest_tracer::NAME.into());
-        tracer.spawn_scoped(scope, move || exit(tracing::run(requests, notifier, &jobs, sorter)))?;
+        tracer.spawn_scoped(scope, move || exit(tracing::run(requests, notifier, &jobs, forks, sorter)))?;
         drop(ready);
 
         let mut starts = Starts::default();
@@ -115,14 +120,20 @@ enum FileWork {
     /// See [`status`].
     Correct(Held),
     /// The call is about to open the status of this process.
-    Cover(Held, i32),
+    Status(Held, i32),
+    /// The same for the stat file of a process with this start time.
+    Stat(Held, i32, u64),
 }
 
 impl FileWork {
     fn answer(self, notifier: &Notifier) {
         match self {
             Self::Correct(call) => status::answer(notifier, &call),
-            Self::Cover(call, pid) => {
+            Self::Stat(call, pid, start_ticks) => {
+                stat_files::cover_start(pid, start_ticks);
+                notifier.run(&call);
+            }
+            Self::Status(call, pid) => {
                 stat_files::cover_status(pid);
                 notifier.run(&call);
             }
@@ -141,23 +152,22 @@ struct Sorter {
 }
 
 impl Judge for Sorter {
-    fn on_call(&mut self, call: &Held) -> Option<Answer> {
+    fn on_call(&mut self, call: &Held, births: &Births) -> Option<Answer> {
         let number = i64::from(call.number);
         let queue = match calls::decide(call.number, &call.arguments, self.has_network) {
             _ if self.semaphores.as_ref().is_some_and(|semaphores| semaphores.take(call)) => return None,
             _ if buffers::touches_values(call.tid, number, &call.arguments) => &self.others,
-            _ if let Some(need) = self.paths.as_mut().and_then(|paths| paths.examine(call)) => match need {
+            _ if let Some(need) = self.paths.as_mut().and_then(|paths| paths.examine(call, births)) => match need {
                 Need::Home(held) => {
                     return Some(
                         register::add(call.tid, held, libc::EIO).map_or(Answer::Return(-i64::from(libc::EIO)), |()| Answer::Suspend),
                     );
                 }
-                Need::Status(pid) => return pass_on(&self.files, FileWork::Cover(*call, pid)),
+                Need::Status(pid) => return pass_on(&self.files, FileWork::Status(*call, pid)),
+                Need::Stat(pid, start_ticks) => return pass_on(&self.files, FileWork::Stat(*call, pid, start_ticks)),
             },
             _ if filter::STAT_CALLS.contains(&number) || filter::STATFS_CALLS.contains(&number) => return Some(Answer::Watch),
             _ if filter::LOOKUP_CALLS.contains(&number) => return Some(Answer::Continue),
-            // New threads must not wait behind other calls.
-            Decision::Clone if examine::clone(call.tid, call.arguments[0]).is_none() => return Some(Answer::Continue),
             Decision::Datagram if messages::is_one(call) && messages::contents(call) == messages::Contents::default() => {
                 return Some(Answer::Continue);
             }
@@ -186,7 +196,7 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     }
     let object = match calls::decide(call.number, &call.arguments, has_network) {
         Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
-        Decision::Recall | Decision::Socket => Some(String::new()),
+        Decision::Recall | Decision::Socket | Decision::Clone => Some(String::new()),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
         Decision::Connect => match examine::connection(tid, second, third) {
@@ -195,7 +205,6 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         },
         Decision::Datagram if messages::is_one(call) => messages::object(call, has_network),
         Decision::Datagram => examine::datagram(tid, fifth, sixth, has_network),
-        Decision::Clone => examine::clone(tid, first),
         Decision::Ring => (!io_uring::may_enter(tid, call.arguments)).then(String::new),
         Decision::Bind => match examine::socket_name(tid, second, third) {
             Some(examine::Name::Path(path)) if training::may_bind(call, &path) => None,
@@ -207,6 +216,7 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     // Programs have a way around a call that the kernel lacks; other errors they report.
     let errno = if matches!(class, Some(Class::RecallIf(_))) { libc::EIO } else { libc::ENOSYS };
     let mut held = HeldCall::new(&name, &object, calls::is_for_good(call.number, &call.arguments));
+    held.excludes_tracer = calls::excludes_tracer(call.number, &call.arguments);
     // A worker maps its pool's semaphores when it starts, and can then leave with them.
     if Kind::of(&object, 0).is_some() {
         held.stay = Stay::IfRepeated;

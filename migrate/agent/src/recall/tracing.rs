@@ -14,6 +14,8 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use super::births::Births;
+use super::forks::Forks;
 use super::notifier::{Held, Job, Notifier};
 
 /// Interval at which the tracer tries to attach to a thread from which a borrower has yet to detach.
@@ -23,7 +25,7 @@ const MAX_EVENTS: usize = 16;
 
 /// Decides about held calls. `None`: another thread answers.
 pub(super) trait Judge {
-    fn on_call(&mut self, call: &Held) -> Option<Answer>;
+    fn on_call(&mut self, call: &Held, births: &Births) -> Option<Answer>;
     /// A watched call has returned 0.
     fn on_success(&mut self, call: &Held) -> Option<Answer>;
 }
@@ -45,20 +47,27 @@ struct Tracing {
 }
 
 /// Returns only after an error. All threads of the process must block `SIGCHLD`.
-pub(super) fn run(mut requests: Requests, notifier: &Notifier, jobs: &Receiver<Job>, mut judge: impl Judge) -> Result<()> {
+pub(super) fn run(
+    mut requests: Requests,
+    notifier: &Notifier,
+    jobs: &Receiver<Job>,
+    mut forks: Forks,
+    mut judge: impl Judge,
+) -> Result<()> {
     // Threads of the guest wait for this one.
     let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
     let stops = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let (mut tracing, mut has_more) = (Tracing::default(), false);
     loop {
-        let all = [stops.as_fd(), notifier.bell()].into_iter().chain(requests.interests());
+        let all = [stops.as_fd(), notifier.bell(), forks.as_fd()].into_iter().chain(requests.interests());
         let mut fds: Vec<_> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let timeout = if has_more { Some(Duration::ZERO) } else { tracing.tracer.awaits_borrower().then_some(RETRY_INTERVAL) };
         match ppoll(&mut fds, timeout.map(Into::into), None) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
-        let [has_stops, has_jobs, has_requests] = [&fds[..1], &fds[1..2], &fds[2..]].map(|fds| fds.iter().any(|fd| fd.any() == Some(true)));
+        let [has_stops, has_jobs, has_answers, has_requests] =
+            [&fds[..1], &fds[1..2], &fds[2..3], &fds[3..]].map(|fds| fds.iter().any(|fd| fd.any() == Some(true)));
         if has_stops {
             stops.read_signal()?;
         }
@@ -66,11 +75,15 @@ pub(super) fn run(mut requests: Requests, notifier: &Notifier, jobs: &Receiver<J
             notifier.silence();
         }
         jobs.try_iter().try_for_each(|job| tracing.on_job(job))?;
+        if has_answers {
+            forks.take_answers(&mut tracing.tracer)?;
+        }
         if has_requests {
             requests.serve(&mut tracing.tracer)?;
         }
-        has_more = tracing.serve_events(&mut judge)?;
+        has_more = tracing.serve_events(&mut forks, &mut judge)?;
         let granted = requests.lend(&mut tracing.tracer)?;
+        forks.advance(&mut tracing.tracer)?;
         if let Some(Emulated { tid, registers, .. }) = tracing.emulated.as_ref().filter(|emulated| granted.contains(&emulated.hold)) {
             let _ = registers.try_send(Registers::read(*tid).filter(|_| !tracing.tracer.is_stopped(*tid)));
         }
@@ -100,24 +113,26 @@ impl Tracing {
     }
 
     /// Returns whether there may be more.
-    fn serve_events(&mut self, judge: &mut impl Judge) -> Result<bool> {
+    fn serve_events(&mut self, forks: &mut Forks, judge: &mut impl Judge) -> Result<bool> {
         for _ in 0..MAX_EVENTS {
             let Some((tid, event)) = self.tracer.poll()? else { return Ok(false) };
-            if let Some(answer) = self.on_event(tid, event, judge) {
+            if !forks.on_event(&mut self.tracer, tid, event)?
+                && let Some(answer) = self.on_event(tid, event, &forks.births, judge)
+            {
                 self.tracer.answer(tid, answer)?;
             }
         }
         Ok(true)
     }
 
-    fn on_event(&mut self, tid: i32, event: Event, judge: &mut impl Judge) -> Option<Answer> {
+    fn on_event(&mut self, tid: i32, event: Event, births: &Births, judge: &mut impl Judge) -> Option<Answer> {
         const UNIMPLEMENTED: Answer = Answer::Return(-(libc::ENOSYS as i64));
         match event {
             Event::Call(call, HOLD) => {
                 self.last_id += 1;
                 let held = Held { id: self.last_id, tid, number: call.number as u32, arguments: call.arguments };
                 self.calls.insert(tid, held);
-                judge.on_call(&held)
+                judge.on_call(&held, births)
             }
             Event::Call(call, HOLD_32_BIT) => {
                 eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);

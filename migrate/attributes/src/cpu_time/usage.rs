@@ -61,10 +61,10 @@ impl Usage {
         Some(usage)
     }
 
-    /// Lower bounds for a restored copy. Of the threads only the first is read: it has done the restoring.
+    /// Lower bounds for a restored copy. The threads of a stub still have the time that they had used when they left.
     pub(super) fn at_least(pid: i32) -> Option<Self> {
         let mut usage = Self::of_process(pid)?;
-        usage.accounts.extend(of_thread(pid, pid));
+        usage.accounts.extend(threads(pid).ok()?.into_iter().filter_map(|tid| of_thread(pid, tid)));
         Some(usage)
     }
 

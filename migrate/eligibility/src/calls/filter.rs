@@ -4,8 +4,6 @@
 
 mod home_memory;
 
-use std::ops::Range;
-
 use mosix_sys::guest_tracer;
 use mosix_sys::seccomp::NATIVE_ARCH;
 
@@ -31,6 +29,16 @@ pub const LOOKUP_CALLS: [i64; 9] = [
     libc::SYS_readlinkat,
 ];
 
+/// The calls that create a process or thread, or change a process group or session. Each comes with its number for 32-bit code.
+pub const FAMILY_CALLS: [(i64, i64); 6] = [
+    (libc::SYS_fork, 2),
+    (libc::SYS_vfork, 190),
+    (libc::SYS_clone, 120),
+    (libc::SYS_clone3, 435),
+    (libc::SYS_setpgid, 57),
+    (libc::SYS_setsid, 66),
+];
+
 /// Offsets in `struct seccomp_data`.
 const NUMBER: u32 = 0;
 const ARCH: u32 = 4;
@@ -45,8 +53,8 @@ const IF_AT_LEAST: u16 = 0x35;
 const IF_ANY_BIT: u16 = 0x45;
 const RETURN: u16 = 0x06;
 
-/// Maximum number of ranges of PIDs in a program; each takes three of its 4096 instructions.
-const MAX_PID_RANGES: usize = 512;
+/// Maximum number of PIDs in a program; each takes two of its 4096 instructions.
+const MAX_PIDS: usize = 512;
 /// Maximum number of values with which a program compares an argument; a conditional jump skips at most 255 instructions.
 const MAX_VALUES: usize = 100;
 const ARCH_SET_FS: u32 = 0x1002;
@@ -108,14 +116,13 @@ fn signals() -> Vec<Instruction> {
     held.into_iter().chain([wake_up]).flat_map(|(number, test)| for_call(number as u32, test)).collect()
 }
 
-/// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs (negative: process groups), and if it `has_network`, datagrams to addresses of the size
-/// of network addresses. Signals to PIDs beyond the first `MAX_PID_RANGES` ranges are held, and run then.
+/// Makes `program` allow the frequent calls of one guest: signals to its `own` PIDs, and if it `has_network`, datagrams to addresses of the size
+/// of network addresses. Signals to PIDs beyond the first `MAX_PIDS` are held, and run then.
 #[must_use]
-pub fn with_exemptions(program: &[u8], own: &[Range<i32>], has_network: bool) -> Vec<u8> {
+pub fn with_exemptions(program: &[u8], own: &[i32], has_network: bool) -> Vec<u8> {
     let skip = |block: &[Instruction]| Instruction(JUMP, 0, 0, block.len() as u32);
-    let ranges = own.iter().filter(|range| (range.start > 0 || range.end < 0) && !range.is_empty()).take(MAX_PID_RANGES);
     let mut pids = vec![load(0)];
-    pids.extend(ranges.flat_map(|range| within((range.start.cast_unsigned(), range.end.cast_unsigned() - 1), ALLOW)));
+    pids.extend(own.iter().take(MAX_PIDS).flat_map(|pid| [Instruction(IF_EQUAL, 0, 1, pid.cast_unsigned()), ALLOW]));
     let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
     if has_network {
         let sizes: Vec<Instruction> = NETWORK_ADDRESS_BYTES.iter().flat_map(|size| [Instruction(IF_EQUAL, 0, 1, *size), ALLOW]).collect();
@@ -162,6 +169,14 @@ pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
 pub fn with_calls(program: &[u8], calls: &[i64]) -> Vec<u8> {
     let numbers: Vec<i32> = calls.iter().map(|number| *number as i32).collect();
     prepend_native([vec![Instruction(LOAD, 0, 0, NUMBER)], hold_values(&numbers)].concat(), program)
+}
+
+/// Makes `program` hold the [`FAMILY_CALLS`].
+#[must_use]
+pub fn with_family_calls(program: &[u8]) -> Vec<u8> {
+    let mut compat = vec![Instruction(LOAD, 0, 0, NUMBER)];
+    compat.extend(FAMILY_CALLS.iter().flat_map(|(_, number)| [Instruction(IF_EQUAL, 0, 1, *number as u32), HOLD_32_BIT]));
+    by_architecture(compat).into_iter().flat_map(bytes).chain(with_calls(program, &FAMILY_CALLS.map(|(number, _)| number))).collect()
 }
 
 /// Makes `program` show the tracer each wait with a relative timeout. It must hold none of these calls.
@@ -317,15 +332,22 @@ mod tests {
     }
 
     #[test]
+    fn forks_are_held_for_both_kinds_of_code() {
+        let program = with_family_calls(&encode(vec![ALLOW]));
+        let held = |arch| (0..600).filter(|number| is_held(&program, arch, *number, 0)).collect::<Vec<_>>();
+        assert_eq!([held(NATIVE_ARCH), held(3)], [[56, 57, 58, 109, 112, 435], [2, 57, 66, 120, 190, 435]]);
+    }
+
+    #[test]
     fn exemptions_allow_only_own_pids_and_network_addresses() {
         for (base, has_network) in [(away(), false), (away(), true), (at_home(), true), (only_signals(), false)] {
-            let program = with_exemptions(&base, &[0..0, 7..8, 1000..2000, -1999..-999, -1..0], has_network);
+            let program = with_exemptions(&base, &[7, 1000, 1999], has_network);
             assert!(is_ours(&program));
             for (number, argument) in (0..600).flat_map(|number| {
                 [0, 6, 7, 8, 16, 999, 1000, 1999, 2000, -7, -1, -999, -1000, -2000].map(i32::cast_unsigned).map(|it| (number, it))
             }) {
                 let is_exempt = match i64::from(number) {
-                    libc::SYS_kill | libc::SYS_rt_sigqueueinfo => [7, 1000, 1999, -1000].contains(&argument.cast_signed()),
+                    libc::SYS_kill | libc::SYS_rt_sigqueueinfo => [7, 1000, 1999].contains(&argument.cast_signed()),
                     libc::SYS_sendto => has_network && argument == 16,
                     _ => false,
                 };
@@ -334,7 +356,7 @@ mod tests {
                 assert_eq!(is_held(&program, 3, number, argument), is_held(&base, 3, number, argument));
             }
         }
-        let many: Vec<_> = (1..5000).map(|pid| pid..pid + 1).collect();
+        let many: Vec<_> = (1..5000).collect();
         assert!(with_exemptions(&away(), &many, true).len() <= 4096 * 8);
     }
 

@@ -135,14 +135,20 @@ pub fn decide(number: u32, arguments: &[u64; 6], has_network: bool) -> Decision 
 /// Whether balancing must never move a process again that this call has recalled.
 #[must_use]
 pub fn is_for_good(number: u32, arguments: &[u64; 6]) -> bool {
+    // Programs that inherit a filter are not patched.
+    let is_filter = matches!((i64::from(number), arguments[0] as i32), (libc::SYS_seccomp, _) | (libc::SYS_prctl, libc::PR_SET_SECCOMP));
+    is_filter || excludes_tracer(number, arguments) || find(number).is_some_and(|call| call.class == Class::RecallForGood)
+}
+
+/// Whether a call fails in a process that has a guest's tracer and filter.
+#[must_use]
+pub fn excludes_tracer(number: u32, arguments: &[u64; 6]) -> bool {
     match i64::from(number) {
-        // Programs that inherit a filter are not patched.
-        libc::SYS_seccomp => true,
-        // A guest has a tracer already.
         libc::SYS_ptrace => true,
         libc::SYS_clone => arguments[0] as i32 & libc::CLONE_UNTRACED != 0,
-        libc::SYS_prctl => arguments[0] as i32 == libc::PR_SET_SECCOMP,
-        _ => find(number).is_some_and(|call| call.class == Class::RecallForGood),
+        libc::SYS_seccomp => arguments[0] as u32 == libc::SECCOMP_SET_MODE_STRICT,
+        libc::SYS_prctl => arguments[0] as i32 == libc::PR_SET_SECCOMP && arguments[1] == u64::from(libc::SECCOMP_MODE_STRICT),
+        _ => false,
     }
 }
 

@@ -23,10 +23,12 @@ const NEW_NAMESPACES: u32 = (libc::CLONE_NEWNS
 /// `CLONE_NEWTIME`; for clone(2) this bit is part of the exit signal.
 const NEW_CLOCKS: u32 = 0x80;
 const UNTRACED: u32 = libc::CLONE_UNTRACED as u32;
+/// A sibling of a guest's first process would be no part of the guest.
+const SIBLING: u32 = libc::CLONE_PARENT as u32;
 const ARCH_REQ_XCOMP_PERM: u32 = 0x1023;
 const PR_SET_SYSCALL_USER_DISPATCH: u32 = 59;
 /// Flags of clone3(2) that need home. The last one is `CLONE_INTO_CGROUP`.
-pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS | UNTRACED) as u64 | 1 << 33;
+pub const CLONE3_RECALLS: u64 = (NEW_NAMESPACES | NEW_CLOCKS | UNTRACED | SIBLING) as u64 | 1 << 33;
 /// Proxies pass on all other signals that they get through a pidfd.
 pub(super) const UNCATCHABLE: Test = Test::Is(1, &[libc::SIGKILL as u32, libc::SIGSTOP as u32]);
 /// sendto(2) has an address; send(2) is the same call without one.
@@ -55,7 +57,7 @@ pub const TABLE: &[Call] = table! {
     when(Test::Is(1, INODE_FLAGS), Decision::Recall) => { ioctl = 16 }
     when(Test::HasBit(1, !SERVED_ALLOCATIONS), Decision::Recall) => { fallocate = 285 }
     // A child with the filter and without the tracer would have its held calls fail.
-    when(Test::HasBit(0, NEW_NAMESPACES | UNTRACED), Decision::Recall) => { clone = 56 }
+    when(Test::HasBit(0, NEW_NAMESPACES | UNTRACED | SIBLING), Decision::Recall) => { clone = 56 }
     // Its flags are in memory, which a filter cannot read.
     when(Test::Any, Decision::Clone) => { clone3 = 435 }
     // A guest can have only the rings that have moved with it, and their entries are in memory.

@@ -18,7 +18,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mosix_model::MigrationId;
-use mosix_protocol::agent::Numbers;
 use mosix_sys::descriptors;
 
 use self::marks::Marks;
@@ -149,9 +148,9 @@ impl Environment {
     fn serve_member(&self, member: &Arc<Member>) -> Option<JobId> {
         let mut present: Option<Arc<Job>> = None;
         member.link.serve(|request, then| match (request, &present) {
-            (ToTrees::Begin { id, numbers, served }, _) => {
+            (ToTrees::Begin { id, served }, _) => {
                 present.take().into_iter().for_each(|last| self.remove(last.id));
-                present = Some(self.add(member, id, numbers, served, then));
+                present = Some(self.add(member, id, served, then));
             }
             (ToTrees::Mark(mark), Some(job)) => self.order.change(|marks| marks.reach(job.id, mark)),
             (request, Some(job)) => self.trees.obey(job, request, then),
@@ -161,13 +160,13 @@ impl Environment {
     }
 
     /// Calls `then` when home has admitted the job, and the job sees all earlier changes.
-    fn add(&self, member: &Arc<Member>, group: MigrationId, numbers: Numbers, served: Inodes, then: Then) -> Arc<Job> {
+    fn add(&self, member: &Arc<Member>, group: MigrationId, served: Inodes, then: Then) -> Arc<Job> {
         let (id, own) = (JobId(self.last_job.fetch_add(1, Ordering::Relaxed) + 1), self.trees.shared());
         let seat = member.clone();
         let home = own.home.for_job(id, Arc::new(move |caller| seat.before_change(caller.map(i32::cast_unsigned))));
         let shared = Arc::new(own.with_home(Vec::new(), home));
         shared.run(true);
-        let job = Arc::new(Job::apart(id, member.clone(), shared, numbers, served));
+        let job = Arc::new(Job::apart(id, member.clone(), shared, served));
         self.order.change(|marks| marks.add(id));
         self.trees.add_job(job.clone());
         // Both share a round trip.

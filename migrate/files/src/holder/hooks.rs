@@ -4,21 +4,15 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use mosix_protocol::agent::Numbers;
-
 use super::connection::BeforeChange;
 use crate::node_cache::Store;
 use crate::trees::{OnPrivilegedProgram, OnSpecialFile};
-
-/// See [`Hooks::before_write`].
-type BeforeWrite = Arc<dyn Fn(i32, &[u8]) + Send + Sync>;
 
 /// The hooks for requests on home's directories.
 #[derive(Clone, Default)]
 pub(crate) struct Callbacks {
     pub(crate) on_special_file: Option<OnSpecialFile>,
     pub(crate) on_privileged_program: Option<OnPrivilegedProgram>,
-    pub(crate) before_write: Option<BeforeWrite>,
 }
 
 /// Callbacks for [`Server::run`](crate::Server::run).
@@ -26,7 +20,6 @@ pub(crate) struct Callbacks {
 pub struct Hooks {
     pub(super) callbacks: Callbacks,
     pub(super) before_change: Option<BeforeChange>,
-    pub(super) on_job: Option<Arc<dyn Fn(Numbers) + Send + Sync>>,
     pub(super) direct: Vec<String>,
     pub(super) memory: Option<Arc<UnixStream>>,
     pub(super) more_devices: Arc<[OwnedFd]>,
@@ -70,25 +63,11 @@ impl Hooks {
         self
     }
 
-    /// Passes thread and data of each write(2) in a served tree to `callback`. The write waits for it.
-    #[must_use]
-    pub fn before_write(mut self, callback: impl Fn(i32, &[u8]) + Send + Sync + 'static) -> Self {
-        self.callbacks.before_write = Some(Arc::new(callback));
-        self
-    }
-
     /// Calls `callback` before each change of a file or a lock. It gets the calling thread, or `None` if home has recalled a delegation.
     /// The change waits for it.
     #[must_use]
     pub fn before_change(mut self, callback: impl Fn(Option<i32>) + Send + Sync + 'static) -> Self {
         self.before_change = Some(Arc::new(callback));
-        self
-    }
-
-    /// Passes the PID range of each [further job](crate::Orders::begin_job) to `callback`.
-    #[must_use]
-    pub fn on_job(mut self, callback: impl Fn(Numbers) + Send + Sync + 'static) -> Self {
-        self.on_job = Some(Arc::new(callback));
         self
     }
 

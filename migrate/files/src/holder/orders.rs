@@ -6,7 +6,6 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use mosix_model::MigrationId;
-use mosix_protocol::agent::Numbers;
 use mosix_protocol::local::MoveError;
 use rustix::fs::fsync;
 use serde::{Deserialize, Serialize};
@@ -35,11 +34,11 @@ pub(super) enum Order {
     /// Home is to keep these objects of shared memory, and the supervisor will use them.
     Attach(Vec<Nameless>),
     /// The next job of the environment has these files, on the agent's FUSE `devices`.
-    BeginJob { files: Vec<Shown>, devices: Vec<i32>, numbers: Numbers },
+    BeginJob { files: Vec<Shown>, devices: Vec<i32> },
     /// The guest has got the signals and input up to this mark. There is no report.
     Mark(u64),
     /// The job is the group of this move, and joins the environment.
-    Join(MigrationId, Numbers),
+    Join(MigrationId),
 }
 
 /// To the agent.
@@ -99,25 +98,25 @@ impl Orders {
         self.copies.clear();
     }
 
-    /// Serves another job in the same trees, with its own `files` on new `devices`. Its processes get their PIDs from `numbers`. It sees all
+    /// Serves another job in the same trees, with its own `files` on new `devices`. It sees all
     /// changes that were made before this call.
     ///
     /// # Errors
     /// The server has ended, or home has not answered within `patience`.
-    pub fn begin_job(&mut self, files: Vec<Shown>, devices: &[OwnedFd], numbers: Numbers, patience: Duration) -> io::Result<()> {
+    pub fn begin_job(&mut self, files: Vec<Shown>, devices: &[OwnedFd], patience: Duration) -> io::Result<()> {
         self.is_refreshed(patience)?;
         self.socket.set_read_timeout(Some(patience))?;
-        self.order(&Order::BeginJob { files, devices: devices.iter().map(AsRawFd::as_raw_fd).collect(), numbers })?;
+        self.order(&Order::BeginJob { files, devices: devices.iter().map(AsRawFd::as_raw_fd).collect() })?;
         self.socket.set_read_timeout(None)
     }
 
     /// Makes the present job of a [`Seat`](crate::environment::Seat) known to its environment and to home. It sees all changes that were made before
-    /// this call. Its new processes get their PIDs from `numbers`.
+    /// this call.
     ///
     /// # Errors
     /// Home has not offered the job in this move, or has not answered within `patience`.
-    pub fn join(&mut self, id: MigrationId, numbers: Numbers, patience: Duration) -> io::Result<()> {
-        self.order_within(&Order::Join(id, numbers), patience)
+    pub fn join(&mut self, id: MigrationId, patience: Duration) -> io::Result<()> {
+        self.order_within(&Order::Join(id), patience)
     }
 
     /// What the frozen guest has open, for the next [`Orders::settle`]. Home knows its positions when this returns.

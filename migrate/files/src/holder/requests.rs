@@ -10,7 +10,6 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex};
 
 use mosix_model::MigrationId;
-use mosix_protocol::agent::Numbers;
 use serde::{Deserialize, Serialize};
 
 use super::directories::special::SpecialKind;
@@ -53,7 +52,7 @@ pub(crate) enum ToTrees {
     /// The job has got the signals and input up to this mark.
     Mark(u64),
     /// The seat has a new job, which is to see all earlier changes.
-    Begin { id: MigrationId, numbers: Numbers, served: Inodes },
+    Begin { id: MigrationId, served: Inodes },
 }
 
 /// To the job's server, which has its served descriptions and its [`Hooks`](crate::Hooks).
@@ -63,11 +62,6 @@ pub(crate) enum ToJob {
     BeforeChange(Option<u32>),
     /// Home is to have the writes to the job's descriptions.
     FinishOutputs,
-    /// See [`Hooks::before_write`](crate::Hooks::before_write).
-    BeforeWrite {
-        tid: u32,
-        bytes: Vec<u8>,
-    },
     /// See [`Shared::served_for`]: [`Done::Count`], or an error if there is none.
     ServedFor(Inode, Lock),
     /// A record lock of `process` by a description. The thread `waiter` may wait for it.
@@ -112,9 +106,6 @@ impl Shared {
             ToJob::BeforeChange(Some(tid)) => self.before_change(tid, Target::Trees),
             ToJob::BeforeChange(None) => self.home.await_output(None),
             ToJob::FinishOutputs => return self.outputs.when_finished(|| then(Ok(Done::Nothing))),
-            ToJob::BeforeWrite { tid, bytes } => {
-                self.callbacks.before_write.iter().for_each(|callback| callback(tid.cast_signed(), &bytes))
-            }
             ToJob::ServedFor(inode, lock) => {
                 return then(self.served_for(inode, &lock).map(|file| Done::Count(file.into())).ok_or(libc::ENOENT));
             }

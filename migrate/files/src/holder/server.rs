@@ -205,10 +205,9 @@ fn obey(mut agent: UnixStream, present: &Present, directories: Option<&Directori
             },
             Order::Attach(objects) => super::memory::attach(&shared, objects, hooks.memory.clone(), hooks.node_cache.clone())
                 .map_or_else(|error| Report::Refused(error.to_string()), |()| Report::Done),
-            Order::BeginJob { files, devices, numbers } => {
+            Order::BeginJob { files, devices } => {
                 let directories = directories.ok_or(io::ErrorKind::Unsupported)?;
                 let shared = Arc::new(shared.with_home(files, shared.home.for_next_job()));
-                hooks.on_job.iter().for_each(|callback| callback(numbers));
                 directories.join(&shared);
                 serve_files(devices.into_iter().map(|fd| mosix_sys::sys::fd_of(parent, fd)).collect::<Result<_, _>>()?, &shared)?;
                 present.set(shared.clone());
@@ -219,7 +218,7 @@ fn obey(mut agent: UnixStream, present: &Present, directories: Option<&Directori
                 shared.invalidator.reset_marks();
                 Report::Done
             }
-            Order::Join(id, numbers) => match shared.ask_trees(ToTrees::Begin { id, numbers, served: shared.inodes() }) {
+            Order::Join(id) => match shared.ask_trees(ToTrees::Begin { id, served: shared.inodes() }) {
                 Ok(_) => Report::Done,
                 Err(errno) => Report::Refused(format!("home does not admit the job: {}", io::Error::from_raw_os_error(errno))),
             },

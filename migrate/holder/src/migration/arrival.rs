@@ -278,9 +278,8 @@ impl GuestTask {
         let own_files = if setup.served.is_empty() { OwnFiles::new() } else { mosix_home::own_files(&group.host.home, group.stamp).await };
         let job = Job { events: self.events.clone(), shortcut: self.shortcut.clone() };
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
-        // Such a call may be seccomp(2), whose strict mode excludes another filter, or ptrace(2). The agent then installs none for signals.
         let has_served_pipes = setup.served.iter().any(|file| file.stream);
-        let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::is_recalled_for_good(&group.host.home, group.id());
+        let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::excludes_tracer(&group.host.home, group.id());
         let site = Site { is_home: group.is_at_home(), wants_filter: arrival.body.is_unstarted() || !needs_no_filter };
         let (is_kept, key) = (arrival.is_placed && seat::is_plain(&setup, &trees), arrival.key.filter(|_| seat::may_share(&setup, &trees)));
         let (seat, agent) = match arrival.seat.filter(|_| is_kept).and_then(|id| group.host.seats.take(id, (&trees, key), &job)) {

@@ -32,7 +32,6 @@ pub(super) fn setup(group: &GuestGroup, lease: Lease, images_dir: &Path, supply:
         silence_ms: u64::try_from(lease.agent().as_millis()).unwrap_or(u64::MAX),
         images_dir: images_dir.to_string_lossy().into_owned(),
         clocks: group.clocks,
-        numbers: group.process.numbers,
         supply,
         network,
         names: group.process.names.clone(),

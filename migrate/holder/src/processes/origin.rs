@@ -247,7 +247,7 @@ fn make_placeholders(
     let known = watcher.stubs()?;
     let body = |pid: i32| {
         let signals = innermost_pid(pid).and_then(|own| signals.get(&own).cloned()).unwrap_or_default();
-        member(pid, &signals, signal_queue.clone())
+        member(pid, &signals, false, signal_queue.clone())
     };
     let left: Vec<_> = freezer.read_members()?.into_iter().filter(|pid| !known.contains(pid)).map(body).collect();
     if !left.is_empty() {

@@ -339,7 +339,7 @@ impl<E: From<PlaceholderEvent> + 'static> Placeholders<E> {
                 if let Some(outer) = find_detached(&freezer, pid).await.filter(|_| !events.is_closed()) {
                     let signal_queue = Arc::new(SignalQueue::default());
                     let (dir, back) = (freezer.dir().join(outer.to_string()), stubs::place_of(outer, &freezer.dir().to_owned()));
-                    if stubs::raise(&watcher, outer, dir, &signal_queue, &back).await {
+                    if stubs::raise(&watcher, outer, false, dir, &signal_queue, &back).await {
                         return drop(events.send(PlaceholderEvent::Reattached { pid, outer, signal_queue }.into()).await);
                     }
                 }

@@ -208,7 +208,7 @@ impl GuestTask {
                 self.group.replace_root(pid, pgid);
                 self.deliver_or_queue(order).await;
             }
-            ToHolder::Agent(answer @ (ToAgent::Echo(_) | ToAgent::Seen { .. })) => links.tell_agent(answer).await,
+            ToHolder::Agent(answer @ ToAgent::Echo(_)) => links.tell_agent(answer).await,
             ToHolder::Agent(order) if order.is_daily() => self.deliver_or_queue(order).await,
             ToHolder::Agent(order) => tracing::warn!("home may not order {order:?} directly"),
         }

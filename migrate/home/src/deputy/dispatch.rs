@@ -162,8 +162,11 @@ impl DeputyTask {
             }
             FromAgent::Stopped { signal } => self.guest_stopped(signal).await,
             FromAgent::Continued => self.guest_continued().await,
-            FromAgent::Born(kin) => self.remote_forked(kin).await,
-            FromAgent::Changed(kin) => self.changed(kin).await,
+            FromAgent::Fork(fork) => self.fork(fork).await,
+            FromAgent::ThreadsExited(tids) => self.end_threads(tids).await,
+            FromAgent::Regrouped { pid, pgid, sid } => self.regrouped(pid, pgid, sid).await,
+            FromAgent::Renamed { pid, comm, command_line } => self.renamed(pid, comm, command_line).await,
+            FromAgent::Reaped(pid) => self.members.reaped.add(pid),
             FromAgent::Exited { pid, end, cpu_ms } => {
                 if self.members.exited(pid, end, self.plan.root.pid) {
                     tracing::debug!(pid, ?end, cpu_ms, "ended away");

@@ -1,12 +1,11 @@
 //! The deputy's event queue.
 //!
-//! A guest can start processes faster than a busy home makes their stubs, and nothing slows it down. The backlog would grow without bound, and
-//! delay output, exits and moves behind it. So a process whose exit is already in the queue gets no stub: the deputy then lags by little more
-//! than the lifetime of the guest's short processes. Likewise, of the names of a process that renames itself all the time only the last is shown.
+//! A process can rename itself faster than a busy home renames its stub. The backlog would grow without bound, and delay output, exits and moves
+//! behind it. So a name is dropped if a newer one, or the exit of the process, is already in the queue.
 
 use std::collections::VecDeque;
 
-use mosix_protocol::agent::{FromAgent, Kin};
+use mosix_protocol::agent::FromAgent;
 use mosix_protocol::peer::FromHolder;
 use tokio::sync::mpsc;
 
@@ -25,14 +24,14 @@ impl Inbox {
         Self { queue, read_ahead: VecDeque::new() }
     }
 
-    /// The next event; `None` if all senders are gone. `root` is the group's root, if it lives. Safe to cancel.
-    pub(crate) async fn recv(&mut self, root: Option<i32>) -> Option<Event> {
+    /// The next event; `None` if all senders are gone. Safe to cancel.
+    pub(crate) async fn recv(&mut self) -> Option<Event> {
         loop {
             let event = match self.read_ahead.pop_front() {
                 Some(event) => event,
                 None => self.queue.recv().await?,
             };
-            if !from_agent(&event).is_some_and(|news| self.is_obsolete(news, root)) {
+            if !from_agent(&event).is_some_and(|news| self.is_obsolete(news)) {
                 return Some(event);
             }
         }
@@ -43,16 +42,9 @@ impl Inbox {
         !self.read_ahead.is_empty()
     }
 
-    fn is_obsolete(&mut self, news: &FromAgent, root: Option<i32>) -> bool {
-        match news {
-            // Stubs are cloned from stubs. A process that outlives the root may be the only source for those of its children.
-            FromAgent::Born(kin) => root.is_some_and(|root| {
-                let exits = self.queued().filter_map(|later| if let FromAgent::Exited { pid, .. } = later { Some(*pid) } else { None });
-                exits.take_while(|pid| *pid != root).any(|pid| pid == kin.pid)
-            }),
-            FromAgent::Changed(kin) => self.queued().any(|later| matches!(later, FromAgent::Changed(next) if replaces(next, kin))),
-            _ => false,
-        }
+    fn is_obsolete(&mut self, news: &FromAgent) -> bool {
+        let FromAgent::Renamed { pid: renamed, .. } = news else { return false };
+        self.queued().any(|later| matches!(later, FromAgent::Renamed { pid, .. } | FromAgent::Exited { pid, .. } if pid == renamed))
     }
 
     /// The agent's messages that are waiting.
@@ -61,11 +53,6 @@ impl Inbox {
         self.read_ahead.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(room));
         self.read_ahead.iter().filter_map(from_agent)
     }
-}
-
-/// Whether a later report repeats or overwrites all of an earlier one. Other processes may join a group or session between the two.
-fn replaces(later: &Kin, earlier: &Kin) -> bool {
-    (later.pid, later.pgid, later.sid) == (earlier.pid, earlier.pgid, earlier.sid) && !later.command_line.is_empty()
 }
 
 fn from_agent(event: &Event) -> Option<&FromAgent> {
@@ -82,12 +69,6 @@ mod tests {
 
     use super::*;
 
-    const ROOT: i32 = 5;
-
-    fn kin(pid: i32, pgid: i32, command_line: &str) -> Kin {
-        Kin { pid, ppid: 1, pgid, sid: 1, comm: Vec::new(), command_line: command_line.into() }
-    }
-
     /// Queues all messages, then receives them. No data may bypass those that are left.
     async fn received(sent: &[FromAgent]) -> Vec<FromAgent> {
         let (events, queue) = mpsc::channel(8);
@@ -97,7 +78,7 @@ mod tests {
         }
         drop(events);
         let (mut inbox, mut received) = (Inbox::new(queue), Vec::new());
-        while let Some(event) = inbox.recv(Some(ROOT)).await {
+        while let Some(event) = inbox.recv().await {
             received.extend(from_agent(&event).cloned());
             assert_eq!(inbox.has_read_ahead(), received.last() != sent.last());
         }
@@ -105,17 +86,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_birth_is_dropped_if_the_exit_is_queued() {
-        let born = |pid| FromAgent::Born(kin(pid, 1, ""));
-        let exited = |pid| FromAgent::Exited { pid, end: End::Exited(0), cpu_ms: 0 };
-        // The number 20 is used twice, and 21 outlives the root.
-        let sent = [born(20), born(21), FromAgent::Data { id: 1, bytes: vec![7] }, exited(20), born(20), exited(ROOT), exited(21)];
-        assert_eq!(received(&sent).await, sent[1..]);
-    }
-
-    #[tokio::test]
-    async fn a_new_name_is_dropped_if_a_newer_one_is_queued() {
-        let sent = [kin(20, 1, "a"), kin(21, 1, "b"), kin(20, 1, "c"), kin(20, 20, "d"), kin(20, 20, "")].map(FromAgent::Changed);
-        assert_eq!(received(&sent).await, sent[1..]);
+    async fn a_new_name_is_dropped_if_a_newer_one_or_the_exit_is_queued() {
+        let renamed = |pid, name: &str| FromAgent::Renamed { pid, comm: name.into(), command_line: Vec::new() };
+        let exited = FromAgent::Exited { pid: 22, end: End::Exited(0), cpu_ms: 0 };
+        let sent = [renamed(20, "a"), renamed(22, "b"), renamed(21, "c"), renamed(20, "d"), exited];
+        assert_eq!(received(&sent).await, sent[2..]);
     }
 }

@@ -85,7 +85,7 @@ pub(crate) async fn run(
         task.collector.follow(marked.map(|link| (&link.messages, link.epoch)));
         let is_behind = task.holder.link().is_some_and(Link::is_behind);
         tokio::select! {
-            event = inbox.recv((!task.members.root_ended()).then_some(task.plan.root.pid)) => {
+            event = inbox.recv() => {
                 shortcut.close();
                 match event {
                     Some(Event::Member(MemberEvent::StubHandoff(request))) => task.hand_off_stubs(request, &mut inbox).await,
@@ -103,11 +103,15 @@ pub(crate) async fn run(
             // Split-off processes may still communicate through the rest of the group.
             () = at(task.members.kill_deadline().filter(|_| !task.splits.any_lives())) => task.cut_short(),
             () = at(task.members.exit_deadline()) => {}
+            () = at(task.members.reaped.due()) => {}
             // Signals stay in the queue, where they merge.
             () = tokio::time::sleep(CATCH_UP_INTERVAL), if is_behind => {}
         }
         shortcut.close();
         task.finish_if_ended().await;
+        if !task.over {
+            task.reap_children().await;
+        }
     }
     task.collector.follow(None);
     task.end().await;
@@ -165,7 +169,6 @@ impl DeputyTask {
         self.leave_body();
         unregister(&self.home, group);
         self.home.splitting.borrow_mut().remove(&group);
-        self.home.numbers.borrow_mut().release(group);
         self.node.routes.iter().for_each(|routes| routes.drop_group(group));
         // If the group ended during a move, dropping this reports that it does not leave.
         self.migration = None;

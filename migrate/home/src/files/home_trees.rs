@@ -92,7 +92,9 @@ impl Group {
         let fetch = move |text| {
             let deputy = deputy.clone();
             runtime.spawn(async move {
-                recall(&deputy, HeldCall { text, stay: mosix_protocol::agent::Stay::ForAWhile, caller: None }).await.is_ok()
+                recall(&deputy, HeldCall { text, stay: mosix_protocol::agent::Stay::ForAWhile, caller: None, excludes_tracer: false })
+                    .await
+                    .is_ok()
             });
         };
         let new = move || {

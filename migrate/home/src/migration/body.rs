@@ -222,7 +222,7 @@ impl Body {
             let mut signals = self.signals.lock().get(&pid).cloned().unwrap_or_default();
             // The copy of a stub forwards signals from processes, but not those from terminal keys.
             signals.pending.retain(|pending| owner.is_none() || pending.code != libc::SI_KERNEL);
-            member(pid, &signals, owner.unwrap_or(signal_queue).clone())
+            member(pid, &signals, true, owner.unwrap_or(signal_queue).clone())
         };
         let stubs = watcher.stubs()?;
         watcher.adopt_group(held.iter().copied().filter(|pid| !stubs.contains(pid)).map(body).collect(), &self.freezer.dir, kept)?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mosix_protocol::agent::ToAgent;
+use mosix_protocol::agent::{Fork, ToAgent};
 use mosix_protocol::peer::ToHolder;
 
 use super::link::Link;
@@ -88,6 +88,11 @@ impl Holder {
     /// The holder has returned all late messages. They were sent before those that were kept.
     pub(super) fn has_returned_all(&mut self) {
         self.pending.begin_with(std::mem::take(&mut self.late));
+    }
+
+    /// See [`PendingMessages::take_created`].
+    pub(crate) fn take_created(&mut self) -> Vec<(Fork, i32)> {
+        self.pending.take_created()
     }
 
     pub(super) fn pending(&self) -> &[ToAgent] {

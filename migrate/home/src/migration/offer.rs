@@ -59,7 +59,6 @@ impl DeputyTask {
                 listeners: stdio.map(Stdio::listeners).unwrap_or_default(),
                 datagrams: stdio.map(Stdio::datagrams).unwrap_or_default(),
                 tty,
-                numbers: self.pid_range(),
                 work_s,
                 age_s: info.born.elapsed().as_secs_f64(),
                 share: self.share_after(order, &info),

@@ -176,7 +176,6 @@ impl DeputyTask {
         self.report_split_off();
         self.accept_waiting_clients();
         if is_new {
-            self.tell_unseen();
             for message in self.channels.reminders(&self.plan.channels) {
                 self.tell_guest(message);
             }

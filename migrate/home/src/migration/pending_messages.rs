@@ -1,6 +1,6 @@
 //! Messages that the guest cannot receive at the moment. They are kept for its next holder.
 
-use mosix_protocol::agent::{INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
+use mosix_protocol::agent::{Fork, ForkResult, INPUT_WINDOW_BYTES, MAX_PACKET_BYTES, ToAgent, message_cost};
 use mosix_runtime::signal_queue::FIRST_REAL_TIME;
 
 /// Queue length from which further messages are dropped, except for those that must not be lost.
@@ -14,7 +14,7 @@ pub(super) struct PendingMessages {
 }
 
 impl PendingMessages {
-    /// Adds a message. Input, credits and SIGKILL are never dropped: home reads no more input than the guest has asked for, credits for one channel
+    /// Adds a message. Input, credits, answers to forks and SIGKILL are never dropped: home sends no more than the guest has asked for, credits for one channel
     /// add up, and a kill is reported once per member. Standard signals merge, as in the kernel; the last one counts, since a stop and SIGCONT undo
     /// each other.
     pub(super) fn push(&mut self, order: ToAgent) {
@@ -35,7 +35,7 @@ impl PendingMessages {
             }
         }
         let is_end = matches!(order, ToAgent::Signal { signo: libc::SIGKILL, .. });
-        let is_bounded = order.is_input() || matches!(order, ToAgent::Credit { .. });
+        let is_bounded = order.is_input() || matches!(order, ToAgent::Credit { .. } | ToAgent::Forked(..));
         // A signal stays with its sender.
         if is_bounded || is_end || self.orders.last().is_some_and(is_sender) || self.orders.len() < MAX_OTHERS {
             self.orders.push(order);
@@ -58,6 +58,14 @@ impl PendingMessages {
             self.orders.push(order);
         }
         fits
+    }
+
+    /// Removes the answers to forks, and returns those that have an ID.
+    pub(super) fn take_created(&mut self) -> Vec<(Fork, i32)> {
+        let answers = self.orders.extract_if(.., |order| matches!(order, ToAgent::Forked(..)));
+        answers
+            .filter_map(|answer| if let ToAgent::Forked(fork, ForkResult::Created { id, .. }) = answer { Some((fork, id)) } else { None })
+            .collect()
     }
 
     pub(super) fn as_slice(&self) -> &[ToAgent] {

@@ -264,6 +264,7 @@ impl DeputyTask {
     /// The source of a hop is frozen and has been sent.
     pub(crate) async fn holder_dumped(&mut self, frozen_us: u64, downtime: Downtime) {
         self.holder.has_returned_all();
+        self.cancel_forks().await;
         let since = Instant::now().checked_sub(Duration::from_micros(frozen_us)).unwrap_or_else(Instant::now);
         self.sent(self.machine.migration_id(), since, downtime).await;
     }

@@ -168,9 +168,7 @@ impl DeputyTask {
     fn is_recalled(&self, call: &HeldCall) -> bool {
         // During a move the group's present node says nothing about its next one.
         let is_home = self.order().is_none() && self.info.borrow().node == self.node.id();
-        // A caller without a stub can outlive all members. Its call must fail, not wait forever.
-        let has_ended = self.members.has_ended() && !call.caller.is_some_and(|caller| self.members.unseen().contains(&caller));
-        is_home || has_ended || call.caller.is_some_and(|caller| self.splits.contains(caller))
+        is_home || self.members.has_ended() || call.caller.is_some_and(|caller| self.splits.contains(caller))
     }
 
     /// The process that must come home next by itself. `None`: the whole group.

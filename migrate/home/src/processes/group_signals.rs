@@ -1,6 +1,6 @@
 //! Recognises signals that were sent to a process group. Without I/O.
 //!
-//! Forwarded one by one, such a signal would miss the children that have no stub yet, and the reader in a pipeline could see end-of-file first. A signal
+//! Forwarded one by one, such a signal would miss the children that are forked meanwhile, and the reader in a pipeline could see end-of-file first. A signal
 //! counts as the group's if the [log](super::kill_log) says so. That lacks senders in other PID namespaces, so it also counts if one sender has sent it
 //! to all of the group's stubs, and these are several. Without a log, SIGKILL to a leader counts even if that has the only stub.
 

@@ -113,8 +113,10 @@ impl Origin<'_> {
         KillResult::Unserved
     }
 
+    /// Also true for the zombie children of members.
     fn is_member(&self, pid: i32) -> bool {
-        self.home.deputies.borrow().get(&pid).is_some_and(|deputy| deputy.info.borrow().group == self.group)
+        let has_stub = |pid: i32| self.home.deputies.borrow().get(&pid).is_some_and(|deputy| deputy.info.borrow().group == self.group);
+        has_stub(pid) || procfs::Stat::of_thread(pid, pid).is_ok_and(|stat| stat.has_exited() && stat.ppid().is_some_and(has_stub))
     }
 
     /// The stub of `sender`, which must be at this holder; if it has none, another stub of the group.

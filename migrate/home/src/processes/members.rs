@@ -1,24 +1,23 @@
-//! Which processes of a group live, which of them have stubs, and which exits are yet to be reported.
+//! Which processes of a group live, and which exits are yet to be reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mosix_protocol::agent::{End, FromAgent, Kin, Patience};
+use mosix_protocol::agent::{End, FromAgent, Patience};
 use mosix_runtime::signal_queue::SignalQueue;
 use mosix_stub::StubEvent;
 use nix::unistd::{Pid, getpgid};
 
 use super::group_signals::{self, GroupSignal, LateReports, Stub};
 use super::kill_log;
+use super::reaped::Reaped;
 use super::stub_handoff::HandoffRequest;
 
 /// Time to deliver the output of a killed process. After that the deputy ends, whatever the holder does.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A signal that is forwarded now may have been sent before a stub of this age was created.
 const NEW_STUB_AGE: Duration = Duration::from_millis(200);
-/// Maximum number of remotely started processes of one group that have a stub at the same time. A holder reports no more than 512.
-const MAX_FORKED: usize = 1024;
 
 /// Events of a group's stubs, other than their signals.
 pub enum MemberEvent {
@@ -32,16 +31,13 @@ pub enum MemberEvent {
 
 #[derive(Default)]
 pub(crate) struct Members {
-    /// Live members, including remotely started ones that have a stub.
+    /// Live members, including those that are about to be forked.
     alive: BTreeSet<i32>,
-    /// Members of `alive` that were started remotely, with their parents and when they got their stubs.
-    forked: BTreeMap<i32, (i32, Instant)>,
+    /// Members of `alive` that were started remotely, with when they got their stubs.
+    forked: BTreeMap<i32, Instant>,
     /// Members of `alive` that have been sent SIGKILL. Their stubs wait for their exits.
     dying: BTreeSet<i32>,
-    /// Remotely started processes without a stub at home.
-    unseen: BTreeSet<i32>,
-    /// Remotely started processes whose stubs cannot be created before their parent's stub is continued.
-    deferred_forks: Vec<Kin>,
+    pub(crate) reaped: Reaped,
     /// Messages from the holder that wait until the bodies are stubs: the first one that concerns stubs, and all later ones.
     deferred_reports: Vec<FromAgent>,
     signal_queue: Arc<SignalQueue>,
@@ -101,13 +97,9 @@ impl Members {
     }
 
     fn stubs(&self) -> Vec<Stub> {
-        let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|(_, created)| created.elapsed() < NEW_STUB_AGE);
+        let is_new = |pid: i32| self.forked.get(&pid).is_some_and(|created| created.elapsed() < NEW_STUB_AGE);
         let stub = |&pid: &i32| Some(Stub { pid, pgid: getpgid(Some(Pid::from_raw(pid))).ok()?.as_raw(), is_new: is_new(pid) });
         self.alive.iter().filter_map(stub).collect()
-    }
-
-    pub(crate) fn unseen(&self) -> &BTreeSet<i32> {
-        &self.unseen
     }
 
     pub(crate) fn is_cpu_bound(&self) -> bool {
@@ -133,9 +125,19 @@ impl Members {
     /// For the time in which the bodies become stubs: keeps a message that must wait for the stubs, and returns any other. The guest's credit
     /// bounds how much is kept.
     pub(crate) fn defer_report(&mut self, news: FromAgent) -> Option<FromAgent> {
-        use FromAgent::{Born, Changed, ChildRuns, ChildStopped, Continued, Stopped};
-        if !matches!(news, Born(_) | Changed(_) | ChildRuns(_) | ChildStopped(_) | Stopped { .. } | Continued)
-            && !self.has_deferred_reports()
+        use FromAgent::{ChildRuns, ChildStopped, Continued, Fork, Reaped, Regrouped, Renamed, Stopped, ThreadsExited};
+        if !matches!(
+            news,
+            Fork(_)
+                | ThreadsExited(_)
+                | Reaped(_)
+                | Regrouped { .. }
+                | Renamed { .. }
+                | ChildRuns(_)
+                | ChildStopped(_)
+                | Stopped { .. }
+                | Continued
+        ) && !self.has_deferred_reports()
         {
             return Some(news);
         }
@@ -151,56 +153,15 @@ impl Members {
         std::mem::take(&mut self.deferred_reports)
     }
 
-    /// Whether another remotely started process may get a stub.
-    pub(super) fn has_room(&self) -> bool {
-        self.forked.len() + self.unseen.len() < MAX_FORKED
-    }
-
-    /// A remotely started process has got a stub. Returns whether an earlier attempt has failed.
-    pub(super) fn add_forked(&mut self, pid: i32, parent: i32) -> bool {
+    pub(super) fn add_forked(&mut self, pid: i32) {
         self.alive.insert(pid);
-        self.forked.insert(pid, (parent, Instant::now()));
-        self.unseen.remove(&pid)
-    }
-
-    /// Whether the process that forked this member away lives. The member's stub is an orphan anyway if that process has no stub, or has left the
-    /// session.
-    pub(super) fn has_remote_parent(&self, pid: i32) -> bool {
-        self.forked.get(&pid).is_some_and(|(parent, _)| self.contains(*parent) || self.unseen.contains(parent))
-    }
-
-    /// A remotely started process gets no stub.
-    pub(super) fn add_unseen(&mut self, pid: i32) {
-        if self.unseen.len() < MAX_FORKED {
-            self.unseen.insert(pid);
-        }
-    }
-
-    /// Keeps a fork until the stub of its parent is continued. Returns false if too many forks wait.
-    pub(super) fn defer_fork(&mut self, kin: Kin) -> bool {
-        let has_room = self.deferred_forks.len() < MAX_FORKED;
-        self.deferred_forks.extend(has_room.then_some(kin));
-        has_room
-    }
-
-    /// Applies a change to a deferred fork. Returns the change if it concerns another process.
-    pub(super) fn change_deferred_fork(&mut self, kin: Kin) -> Option<Kin> {
-        let Some(fork) = self.deferred_forks.iter_mut().find(|fork| fork.pid == kin.pid) else { return Some(kin) };
-        let command_line = if kin.command_line.is_empty() { std::mem::take(&mut fork.command_line) } else { kin.command_line };
-        *fork = Kin { command_line, ..kin };
-        None
-    }
-
-    pub(super) fn take_deferred_forks(&mut self) -> Vec<Kin> {
-        std::mem::take(&mut self.deferred_forks)
+        self.forked.insert(pid, Instant::now());
     }
 
     /// Returns whether the process had a stub.
     fn remove(&mut self, pid: i32) -> bool {
         self.forked.remove(&pid);
         self.dying.remove(&pid);
-        self.unseen.remove(&pid);
-        self.deferred_forks.retain(|kin| kin.pid != pid);
         self.alive.remove(&pid)
     }
 
@@ -252,9 +213,9 @@ impl Members {
         self.root_ended = false;
     }
 
-    /// Whether home knows of no live process, with or without a stub.
+    /// Whether home knows of no live process.
     pub(super) fn none_is_left(&self) -> bool {
-        self.root_ended && self.alive.is_empty() && self.unseen.is_empty() && self.deferred_forks.is_empty()
+        self.root_ended && self.alive.is_empty()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -343,18 +304,12 @@ mod tests {
 
     const ROOT: i32 = 10;
 
-    fn kin(pid: i32, pgid: i32, command_line: &str) -> Kin {
-        Kin { pid, ppid: ROOT, pgid, sid: 1, comm: Vec::new(), command_line: command_line.into() }
-    }
-
     #[test]
     fn only_a_process_with_a_stub_reports_its_exit() {
         let mut members = Members::new([ROOT, 11]);
-        members.add_unseen(12);
         members.killed(11, ROOT);
-        assert_eq!([11, ROOT].map(|pid| members.exited(pid, End::Exited(3), ROOT)), [false, true]);
-        assert!(members.has_ended() && !members.none_is_left());
-        assert!(!members.exited(12, End::Exited(0), ROOT) && members.none_is_left());
+        assert_eq!([11, 12, ROOT].map(|pid| members.exited(pid, End::Exited(3), ROOT)), [false, false, true]);
+        assert!(members.has_ended() && members.none_is_left());
         assert_eq!(members.take_exits(), [(ROOT, End::Exited(3))]);
     }
 
@@ -382,20 +337,10 @@ mod tests {
     fn no_message_overtakes_one_that_waits_for_the_stubs() {
         let (mut members, data) = (Members::new([ROOT]), FromAgent::Data { id: 1, bytes: vec![7] });
         assert_eq!(members.defer_report(data.clone()), Some(data.clone()));
-        let later = [FromAgent::Born(kin(11, ROOT, "")), data, FromAgent::Empty];
+        let later = [FromAgent::Reaped(11), data, FromAgent::Empty];
         assert!(later.iter().all(|news| members.defer_report(news.clone()).is_none()));
         assert!(members.has_ended() && !members.is_empty());
         assert_eq!(members.take_deferred_reports(), later);
-    }
-
-    #[test]
-    fn a_deferred_fork_follows_its_process() {
-        let mut members = Members::new([ROOT]);
-        assert!(members.defer_fork(kin(11, ROOT, "make")) && members.defer_fork(kin(12, ROOT, "cc")));
-        assert_eq!(members.change_deferred_fork(kin(11, 11, "")), None);
-        assert!(members.change_deferred_fork(kin(ROOT, 1, "")).is_some());
-        members.exited(12, End::Exited(0), ROOT);
-        assert_eq!(members.take_deferred_forks(), [kin(11, 11, "make")]);
     }
 
     #[test]

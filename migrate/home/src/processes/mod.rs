@@ -1,22 +1,22 @@
 //! The processes of a group, and their stubs at home.
 //!
-//! - [`Members`] tracks which of them live; [`signals`], [`remote_fork`] and [`exit`] keep each stub like its process, as does [`settings`];
+//! - [`Members`] tracks which of them live; [`signals`], [`family`] and [`exit`] keep each stub like its process, as does [`settings`];
 //! - [`orphans`] replaces a root that has exited, and [`loss`] reports a group that is lost;
 //! - [`Splits`] tracks related groups: [`split`] starts a new group, [`split_off`] is the old group's side, and [`stub_handoff`] lends stubs to an
 //!   ancestor that leaves home;
-//! - [`pid_ranges`] keeps PIDs free for remote forks, [`process_list`] shows home's other processes to guests, and [`kills`] sends
+//! - [`process_list`] shows home's other processes to guests, and [`kills`] sends
 //!   them the guests' signals.
 
 mod exit;
+mod family;
 mod group_signals;
 pub(crate) mod kill_log;
 pub(crate) mod kills;
 mod loss;
 mod members;
 pub(crate) mod orphans;
-pub(crate) mod pid_ranges;
 pub(crate) mod process_list;
-mod remote_fork;
+mod reaped;
 pub mod settings;
 mod signals;
 pub(crate) mod split;

@@ -65,7 +65,7 @@ impl DeputyTask {
             return;
         }
         if self.members.root_ended() {
-            let orphans = self.members.surviving().filter(|pid| !self.members.has_remote_parent(*pid)).filter_map(|pid| self.orphan(pid));
+            let orphans = self.members.surviving().filter_map(|pid| self.orphan(pid));
             let Some(Orphan { pid, pgid, sid }) = successor(orphans, self.plan.root.sid, sessions, |pid| self.members.contains(pid)) else {
                 return;
             };

@@ -2,7 +2,7 @@
 
 use mosix_protocol::agent::{Reach, ToAgent};
 use mosix_runtime::stubs;
-use mosix_stub::{StubError, StubEvent};
+use mosix_stub::{StubError, StubEvent, Watcher};
 
 use super::group_signals::{self, GroupSignal};
 use crate::deputy::DeputyTask;
@@ -22,7 +22,6 @@ impl DeputyTask {
         self.order_stub(self.plan.root.pid, |watcher, pid| watcher.cont(pid)).await;
         self.splits.report_stop(self.plan.root.pid, None).await;
         self.propagate_closes().await;
-        self.create_deferred_stubs().await;
     }
 
     /// Its stub keeps running, so that it forwards signals.
@@ -38,7 +37,6 @@ impl DeputyTask {
         if self.members.contains(pid) && stubs::is_awake(pid) {
             self.order_stub(pid, |watcher, pid| watcher.cont(pid)).await;
             self.propagate_closes().await;
-            self.create_deferred_stubs().await;
         }
     }
 
@@ -115,7 +113,6 @@ impl DeputyTask {
                 }
                 if signo == libc::SIGCONT {
                     self.propagate_closes().await;
-                    self.create_deferred_stubs().await;
                 }
             }
             StubEvent::Gone { .. } => self.was_killed(pid).await,
@@ -124,15 +121,13 @@ impl DeputyTask {
 
     /// Determines which processes get a signal. Each stub receives a signal to its process group, and forwards it. Only for signals from
     /// the terminal is it known that they were meant for the group. For terminal keys one stub forwards the signal for all, so that all get
-    /// it at the same moment, as at home (`None`: another stub does so). Remotely started processes may have no stub: one stub of the group
-    /// also forwards to them the terminal's other signals, and SIGCONT, since that continues a job as a whole.
+    /// it at the same moment, as at home (`None`: another stub does so).
     fn reach(&self, pid: i32, signo: i32, code: i32) -> Option<Reach> {
         const KEYS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP];
-        let of_terminal = code == libc::SI_KERNEL;
-        match (of_terminal && KEYS.contains(&signo), of_terminal || signo == libc::SIGCONT) {
-            (true, _) => self.forwards_for_process_group(pid).then_some(Reach::Group),
-            (false, true) if self.forwards_for_process_group(pid) => Some(Reach::Unseen),
-            _ => Some(Reach::Alone),
+        if code == libc::SI_KERNEL && KEYS.contains(&signo) {
+            self.forwards_for_process_group(pid).then_some(Reach::Group)
+        } else {
+            Some(Reach::Alone)
         }
     }
 
@@ -143,15 +138,30 @@ impl DeputyTask {
     }
 
     /// Runs a watcher operation on a stub. Handles a kill of the stub during the operation, which nothing else reports.
-    async fn order_stub(&mut self, pid: i32, call: impl FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static) {
-        if let Err(StubError::Gone { .. }) = self.watcher_call(pid, call).await {
+    async fn order_stub<T: Send + 'static>(
+        &mut self,
+        pid: i32,
+        call: impl FnOnce(&Watcher, i32) -> Result<T, StubError> + Send + 'static,
+    ) -> Option<T> {
+        let result = self.watcher_call(pid, call).await;
+        if let Err(StubError::Gone { .. }) = result {
             self.was_killed(pid).await;
         }
+        result.ok()
     }
 
-    pub(crate) async fn watcher_call<F>(&self, pid: i32, call: F) -> Result<(), StubError>
+    /// The same for a PID that the holder has named, and which may be none of this group.
+    pub(super) async fn order_member<T: Send + 'static>(
+        &mut self,
+        pid: i32,
+        call: impl FnOnce(&Watcher, i32) -> Result<T, StubError> + Send + 'static,
+    ) -> Option<T> {
+        if self.members.contains(pid) && self.body.is_none() { self.order_stub(pid, call).await } else { None }
+    }
+
+    pub(crate) async fn watcher_call<T: Send + 'static, F>(&self, pid: i32, call: F) -> Result<T, StubError>
     where
-        F: FnOnce(&mosix_stub::Watcher, i32) -> Result<(), StubError> + Send + 'static,
+        F: FnOnce(&Watcher, i32) -> Result<T, StubError> + Send + 'static,
     {
         let watcher = self.node.watcher.clone();
         let result = tokio::task::spawn_blocking(move || call(&watcher, pid)).await.unwrap_or(Err(StubError::WatcherEnded));

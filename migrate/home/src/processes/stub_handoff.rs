@@ -84,7 +84,7 @@ impl DeputyTask {
         let relative = loop {
             tokio::select! {
                 relative = &mut returned => break relative.ok(),
-                Some(event) = inbox.recv(None) => waiting.push(event),
+                Some(event) = inbox.recv() => waiting.push(event),
             }
         };
         match relative {
@@ -123,7 +123,7 @@ impl DeputyTask {
     async fn reattach_stubs(&mut self, pids: BTreeMap<i32, Membership>) {
         for (pid, back) in pids {
             let dir = self.node.cgroups.home.join(format!("home-{:x}-{pid}", self.machine.migration_id().group));
-            if !stubs::raise(&self.node.watcher, pid, dir, self.members.signal_queue(), &back).await {
+            if !stubs::raise(&self.node.watcher, pid, true, dir, self.members.signal_queue(), &back).await {
                 self.was_killed(pid).await;
             }
         }

@@ -117,7 +117,14 @@ fn attach_roots(site: &Site, folder: &Folder, record: &Record, freezer: &Freezer
         .filter(|root| members.contains(root) && (has_parent(*root) || !streams_of(*root).is_empty()))
         .collect();
     let Some(relay) = awaited.iter().copied().max_by_key(|root| streams_of(*root).len()) else { return Ok(()) };
-    let member = |pid: &i32| Member { pid: *pid, swallow: Vec::new(), was_stopped: false, has_alarm: false, on_event: Box::new(|_| ()) };
+    let member = |pid: &i32| Member {
+        pid: *pid,
+        swallow: Vec::new(),
+        was_stopped: false,
+        has_alarm: false,
+        keeps_ids: false,
+        on_event: Box::new(|_| ()),
+    };
     let watcher = Watcher::start()?;
     watcher.adopt_group(members.iter().map(member).collect(), freezer.dir(), KeptMemory::new())?;
     for pid in members.iter().filter(|pid| !awaited.contains(pid)) {

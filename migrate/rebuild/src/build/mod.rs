@@ -8,6 +8,7 @@ mod signals;
 mod state;
 mod vdso;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -15,9 +16,9 @@ pub(crate) use calls::RESERVED;
 use calls::{Thread, syscall};
 use descriptors::Table;
 use mosix_protocol::local::MoveError;
-use mosix_stub::{Birth, End, Identity, Lender, clone_thread};
+use mosix_stub::Lender;
 use mosix_sys::fail_point::FailPoint;
-use mosix_sys::procfs;
+use mosix_sys::procfs::{self, Stat};
 use mosix_sys::sys::{self, SigInfo};
 
 use crate::images::{Process, Tree};
@@ -57,26 +58,25 @@ impl Prepared {
     /// Turns the stubs into the processes, and lets them run.
     ///
     /// 1. **Hold.** The stubs are compared with the images, and stopped.
-    /// 2. **Construct.** They get threads, memory and spare descriptors. A failure strips them again.
-    /// 3. **Commit.** Descriptors take their numbers, zombies exit, and locks change their owner.
+    /// 2. **Construct.** They get memory and spare descriptors. A failure strips them again.
+    /// 3. **Commit.** Descriptors take their numbers, and locks change their owner.
     /// 4. **Resume.** Signals are queued, timers armed and registers set. Then all threads are detached.
     ///
     /// # Errors
     /// No process has run.
     pub fn build(mut self, lender: &mut Lender<'_>, hooks: &mut dyn Hooks) -> Result<(), BuildError> {
-        let (files, mut sites, mut zombies) = (std::mem::take(&mut self.files), Vec::new(), Vec::new());
-        let constructed = hold(&self.tree, lender, &mut sites, &mut zombies)
+        let (files, mut sites) = (std::mem::take(&mut self.files), Vec::new());
+        let constructed = hold(&self.tree, lender, &mut sites)
             .and_then(|()| sites.iter_mut().try_for_each(|site| site.construct(&self, &files)))
             .inspect(|()| FailPoint::Restored.reach())
             .and_then(|()| sites.iter().try_for_each(|site| sys::registers(site.process.pid).map(drop).context("it was killed")))
             .and_then(|()| hooks.point_of_no_return());
         if let Err(error) = constructed {
             sites.into_iter().for_each(|site| site.undo(lender));
-            zombies.into_iter().for_each(|(pid, end)| drop(lender.finish(pid, end)));
             return Err(BuildError::Refused(error));
         }
         files.commit();
-        let completed = self.commit(lender, &mut sites, &zombies).and_then(|()| {
+        let completed = self.commit(&mut sites).and_then(|()| {
             let signals = hooks.before_resume();
             for_living(&mut sites, |site| site.prepare_to_resume(&signals, lender.is_stopped(site.process.pid)))
         });
@@ -91,25 +91,20 @@ impl Prepared {
         completed.map_err(BuildError::Lost)
     }
 
-    fn commit(&self, lender: &mut Lender<'_>, sites: &mut Vec<Site<'_>>, zombies: &[(i32, End)]) -> Result<()> {
+    fn commit(&self, sites: &mut Vec<Site<'_>>) -> Result<()> {
         for_living(sites, |site| {
             site.threads().for_each(|thread| thread.reset(Instant::now() + COMMIT_TIMEOUT));
-            // From here on its children stay zombies.
+            // This also discards the SIGCHLD of its zombies, which the guest has already got.
             signals::reset_action(&mut site.leader, libc::SIGCHLD)?;
             site.table.install(&mut site.leader, &self.tree, site.process)
         })?;
-        zombies.iter().for_each(|(pid, end)| drop(lender.finish(*pid, *end)));
         if let Some(locks) = &self.locks {
             locks.pass_record_locks(|pid, fd, lock| {
                 for_living(sites, |site| if site.process.pid == pid { descriptors::lock(&mut site.leader, fd, lock) } else { Ok(()) })
             })?;
         }
         for_living(sites, |site| {
-            // This discards the SIGCHLD of the zombies, which the guest has already got.
-            if self.tree.zombies.iter().any(|(zombie, _)| zombie.ppid == site.process.item.pid) {
-                signals::reset_action(&mut site.leader, libc::SIGCHLD)?;
-            }
-            // The same for children whose stubs have been continued.
+            // The guest has already heard of children whose stubs have been continued.
             let relatives = self.tree.processes.iter().map(|process| &process.item).chain(&self.tree.placeholders);
             for child in relatives.filter(|item| item.ppid == site.process.item.pid) {
                 let _ = site.leader.try_call(syscall!(SYS_waitid, libc::P_PID, child.pid, 0, libc::WCONTINUED | libc::WNOHANG, 0))?;
@@ -139,39 +134,41 @@ fn for_living(sites: &mut Vec<Site<'_>>, mut work: impl FnMut(&mut Site<'_>) -> 
     result
 }
 
-fn hold<'a>(tree: &'a Tree, lender: &mut Lender<'_>, sites: &mut Vec<Site<'a>>, zombies: &mut Vec<(i32, End)>) -> Result<()> {
+fn hold<'a>(tree: &'a Tree, lender: &mut Lender<'_>, sites: &mut Vec<Site<'a>>) -> Result<()> {
     for item in tree.processes.iter().map(|process| &process.item).chain(&tree.placeholders) {
         ensure!(lender.has(item.pid.cast_signed()), MoveError::transient(format!("process {} has no stub", item.pid)));
     }
     tree.placeholders.iter().try_for_each(|item| check::family(tree, item))?;
+    tree.processes.iter().try_for_each(|process| settle(tree, process, lender))?;
     tree.processes.iter().try_for_each(|process| check::stub(tree, process))?;
-    tree.processes.iter().try_for_each(|process| reap_old_zombies(lender, process.pid))?;
-    for (item, task) in tree.zombies.iter().filter(|(item, _)| tree.process(item.ppid.cast_signed()).is_some()) {
-        let [pid, parent, group, session, status] = [item.pid, item.ppid, item.pgid, item.sid, task.exit_code].map(u32::cast_signed);
-        let identity = Identity { group, session, comm: task.comm.clone(), command_line: Vec::new() };
-        let born = lender.bear(Birth { pid, parent, identity, relatives: vec![parent], on_event: Box::new(|_| ()) });
-        born.with_context(|| MoveError::transient(format!("cannot recreate its zombie child {pid}")))?;
-        let killed = End::Signaled { signal: libc::WTERMSIG(status), core: false };
-        zombies.push((pid, if libc::WIFEXITED(status) { End::Exited(libc::WEXITSTATUS(status) as u8) } else { killed }));
+    for item in tree.zombies.iter().filter(|item| tree.process(item.ppid.cast_signed()).is_some()) {
+        let has_exited = !lender.has(item.pid.cast_signed()) && Stat::read(item.pid).is_ok_and(|stat| stat.has_exited());
+        ensure!(has_exited, MoveError::transient(format!("its zombie child {} is none at home", item.pid)));
         check::family(tree, item)?;
     }
     let deadline = Instant::now() + TIMEOUT;
     for process in &tree.processes {
         let leader = Thread::new(lender.take(process.pid, deadline)?);
-        sites.push(Site { process, leader, others: Vec::new(), table: Table::default() });
+        let mut site = Site { process, leader, others: Vec::new(), table: Table::default() };
+        let mut threads = process.other_threads.iter().map(|(tid, _)| lender.take_thread(*tid, deadline));
+        let taken = threads.try_for_each(|thread| thread.map(|thread| site.others.push(Thread::new(thread))));
+        sites.push(site);
+        taken?;
     }
     Ok(())
 }
 
-/// A stub still has the zombies that its process had when it left. The guest may have reaped their copies.
-fn reap_old_zombies(lender: &mut Lender<'_>, parent: i32) -> Result<()> {
-    for child in procfs::list::<i32>(&procfs::leader_text(parent, "children")?) {
-        if !lender.has(child) && procfs::Stat::read(child).is_ok_and(|stat| stat.has_exited()) {
-            let mut stub = lender.take(parent, Instant::now() + TIMEOUT)?;
-            let reaped = stub.call(libc::SYS_wait4, &[child as u64, 0, (libc::WNOHANG | libc::__WALL) as u64]);
-            lender.give_back(stub);
-            reaped.map(drop)?;
-        }
+/// Gives a stub exactly the threads and children of the stopped process. The reports of their exits may still be on their way.
+fn settle(tree: &Tree, process: &Process, lender: &mut Lender<'_>) -> Result<()> {
+    let (pid, mut surplus) = (process.pid, BTreeSet::from_iter(lender.threads(process.pid)));
+    for (tid, _) in &process.other_threads {
+        ensure!(surplus.remove(tid), "the stub of process {pid} lacks its thread {tid}");
+    }
+    lender.end_threads(pid, &Vec::from_iter(surplus))?;
+    let children = procfs::threads(pid)?.into_iter().flat_map(|tid| procfs::children(pid, tid).unwrap_or_default());
+    for child in children.filter(|child| !tree.contains(*child)) {
+        ensure!(!lender.has(child), MoveError::transient(format!("its child {child} has exited, and the stub has not")));
+        lender.reap(pid, child)?;
     }
     Ok(())
 }
@@ -186,23 +183,19 @@ impl Site<'_> {
         let process = self.process;
         let memory = self.leader.install_loop()?;
         state::set_first(&mut self.leader, process)?;
-        for (tid, _) in &process.other_threads {
-            let thread = clone_thread(&mut self.leader.tracee, *tid);
-            self.others.push(Thread::new(thread.with_context(|| MoveError::transient(format!("cannot recreate its thread {tid}")))?));
-        }
         signals::create_timers(&mut self.leader, process)?;
         self.table.receive(&mut self.leader, &prepared.tree, process, files)?;
         memory::Builder { leader: &mut self.leader, memory, prepared, process, table: &self.table, files }.build()?;
         state::set_process(&mut self.leader, process, &self.table)?;
-        self.threads().zip(process.cores()).try_for_each(|(thread, core)| state::set_thread(thread, core))
+        self.threads().zip(process.cores()).try_for_each(|(thread, core)| state::set_thread(thread, process, core))
     }
 
     fn undo(mut self, lender: &mut Lender<'_>) {
         self.threads().for_each(|thread| thread.reset(Instant::now() + TIMEOUT));
         self.table.discard(&mut self.leader);
-        let mut stub = self.leader.tracee;
+        let (mut stub, held) = (self.leader.tracee, self.others.iter().map(Thread::tid).collect::<Vec<_>>());
         stub.kept.extend(self.others.into_iter().flat_map(|thread| thread.tracee.kept));
-        lender.strip(&mut stub);
+        lender.strip(&mut stub, &held);
         lender.give_back(stub);
     }
 

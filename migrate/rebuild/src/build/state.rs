@@ -13,7 +13,7 @@ use crate::images::{Core, Process};
 /// Size of `struct robust_list_head`.
 const ROBUST_LIST_BYTES: u64 = 24;
 
-/// What new threads inherit, and what affects the memory.
+/// What affects the memory.
 pub(super) fn set_first(leader: &mut Thread, process: &Process) -> Result<()> {
     leader.queue(syscall!(SYS_prctl, libc::PR_SET_DUMPABLE, process.mm.dumpable == Some(1)))?;
     leader.queue(syscall!(SYS_prctl, libc::PR_SET_THP_DISABLE, process.mm.thp_disabled == Some(true)))?;
@@ -35,8 +35,9 @@ pub(super) fn set_process(leader: &mut Thread, process: &Process, table: &Table)
     commands.try_for_each(|command| leader.queue(syscall!(SYS_membarrier, command, 0, 0)))
 }
 
-pub(super) fn set_thread(thread: &mut Thread, core: &Core) -> Result<()> {
+pub(super) fn set_thread(thread: &mut Thread, process: &Process, core: &Core) -> Result<()> {
     let wanted = &core.thread;
+    thread.queue(syscall!(SYS_personality, process.leader.task.exact_personality()))?;
     thread.queue(syscall!(SYS_set_tid_address, core.cpu.clear_tid_addr))?;
     thread.queue(syscall!(SYS_set_robust_list, wanted.futex_rla, ROBUST_LIST_BYTES))?;
     let name = thread.buffer(&[if core.task.comm.is_empty() { wanted.comm() } else { &core.task.comm }, &[0][..]].concat());
@@ -79,6 +80,7 @@ pub(super) fn set_last(leader: &mut Thread, process: &Process) -> Result<()> {
         let (policy, flags) = (thread.sched_policy() & !resets, (thread.sched_policy() & resets != 0).into());
         // Other values of the last two come with the attributes beside the images.
         let scheduling = Attribute::Scheduling(Scheduling { policy, flags, nice: thread.sched_nice(), priority: thread.sched_prio() });
+        let now = mosix_attributes::settings(tid, &free)?;
         for attribute in [scheduling, Attribute::Cpus(None), Attribute::IoPriority(0)].iter().filter(|attribute| !now.contains(attribute)) {
             let _ = mosix_attributes::set(tid, attribute, &free);
         }

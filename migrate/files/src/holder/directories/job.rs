@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
-use mosix_protocol::agent::Numbers;
-
 use crate::environment::JobId;
 use crate::holder::environment::member::Member;
 use crate::holder::order::counter::Counter;
@@ -61,7 +59,7 @@ enum Server {
     /// In this process, which is in the job's PID namespace.
     Here(Present),
     /// In its seat. `shared` has no descriptions.
-    Apart { member: Arc<Member>, shared: Arc<Shared>, numbers: Numbers, served: Inodes },
+    Apart { member: Arc<Member>, shared: Arc<Shared>, served: Inodes },
 }
 
 impl Job {
@@ -69,15 +67,9 @@ impl Job {
         Self { id: JobId::NONE, server: Server::Here(present), behind, next_tmpfile: Mutex::default(), groups: Groups::default() }
     }
 
-    pub(crate) fn apart(id: JobId, member: Arc<Member>, shared: Arc<Shared>, numbers: Numbers, served: Inodes) -> Self {
+    pub(crate) fn apart(id: JobId, member: Arc<Member>, shared: Arc<Shared>, served: Inodes) -> Self {
         let behind = Some(member.behind.clone());
-        Self {
-            id,
-            server: Server::Apart { member, shared, numbers, served },
-            behind,
-            next_tmpfile: Mutex::default(),
-            groups: Groups::default(),
-        }
+        Self { id, server: Server::Apart { member, shared, served }, behind, next_tmpfile: Mutex::default(), groups: Groups::default() }
     }
 
     /// Its connection to home, and its delegations.
@@ -165,16 +157,5 @@ impl Job {
     /// Whether the process of a thread may have record locks on this file by a description. May block.
     pub(super) fn may_have_locked(&self, inode: u64, tid: u32) -> bool {
         self.has_served(inode) && self.ask(ToJob::MayHaveLocked { inode, process: self.process(tid) }).is_ok()
-    }
-
-    /// See [`Hooks::before_write`](crate::Hooks::before_write).
-    pub(super) fn before_write(&self, tid: u32, bytes: &[u8]) {
-        match &self.server {
-            Server::Here(present) => present.get().callbacks.before_write.iter().for_each(|callback| callback(tid.cast_signed(), bytes)),
-            Server::Apart { numbers, .. } if numbers.named_in(bytes).next().is_some() => {
-                let _ = self.ask(ToJob::BeforeWrite { tid: self.thread(tid).unwrap_or(0), bytes: bytes.to_vec() });
-            }
-            Server::Apart { .. } => {}
-        }
     }
 }

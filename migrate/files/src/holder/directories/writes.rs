@@ -23,9 +23,8 @@ const MAX_COPY_BYTES: u64 = 0x7fff_f000;
 
 /// Answers a write(2). `flags` are those of the description.
 pub(super) fn write(guest: &Arc<Guest>, user: Caller, node: u64, piece: Piece<'_>, flags: i32, reply: ReplyWrite) {
-    let Piece { tid, handle, offset, bytes } = piece;
+    let Piece { handle, offset, bytes, .. } = piece;
     let (length, appends) = (bytes.len() as u32, flags & libc::O_APPEND != 0);
-    guest.job(user.job).before_write(tid, bytes);
     if appends && flags & libc::O_DIRECT == 0 && !is_cached(guest, handle) {
         match guest.long_writes.begin(piece, false) {
             Action::Acknowledge(count) => return reply.written(count),

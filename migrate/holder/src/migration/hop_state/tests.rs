@@ -101,7 +101,7 @@ impl World {
     }
 
     fn send_order(&mut self) {
-        let route = self.machine.route(ToAgent::Unseen { pid: self.orders_sent });
+        let route = self.machine.route(ToAgent::Root { pid: self.orders_sent, pgid: 1 });
         self.orders_sent += 1;
         if self.seen.freezing && self.home != Home::Idle {
             assert_eq!(route, Route::Queued, "an order reaches a guest that is being stopped: {self:?}");
@@ -112,7 +112,7 @@ impl World {
     }
 
     fn settle(&mut self, order: ToAgent) {
-        assert_eq!(order, ToAgent::Unseen { pid: self.orders_settled }, "an order is lost, repeated or overtaken: {self:?}");
+        assert_eq!(order, ToAgent::Root { pid: self.orders_settled, pgid: 1 }, "an order is lost, repeated or overtaken: {self:?}");
         self.orders_settled += 1;
     }
 
