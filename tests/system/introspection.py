@@ -3,7 +3,7 @@ import ctypes, fcntl, os, subprocess, sys, time
 
 os.chdir(sys.argv[1])
 children = []
-# No recall follows from this spelling, so the process sees what a static program would.
+# No recall follows from this spelling, so the process sees what its holder has about its parent.
 UNCHECKED_PROC = "/./proc"
 if os.getuid() == 0:
     os.chmod(".", 0o777), os.setgid(1000), os.setuid(1000)
@@ -11,7 +11,7 @@ if os.getuid() == 0:
 
 
 def fields(pid):
-    with open(f"{UNCHECKED_PROC}/{pid}/stat") as file:
+    with open(f"{UNCHECKED_PROC if pid == os.getppid() else '/proc'}/{pid}/stat") as file:
         return [None] * 3 + file.read().rsplit(")", 1)[1].split()
 
 

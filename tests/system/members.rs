@@ -139,13 +139,14 @@ fn lab_a_third_node_joins_and_takes_a_process() {
     bed.assert_nothing_left();
 }
 
-/// Counts, and from some time on has a child for a debugger to attach to.
+/// Counts, and from some time on has a child with a lock in a shared directory.
 const CLINGS: &str = r#"exec >>"$1"; i=0
 while [ ! -e "$1.stop" ]; do
     echo $i; i=$((i+1)); j=0
     while [ $j -lt 200 ]; do j=$((j+1)); done
     if [ -e "$1.cling" ] && [ -z "$!" ]; then
-        perl -e 'syscall(157, 15, $name = "traced"); select(undef, undef, undef, 0.05) until -e "$ARGV[0].stop"' "$1" &
+        perl -e 'open LOCK, ">$ARGV[0].lock"; flock LOCK, 2; open MARK, ">$ARGV[0].locked";
+            select(undef, undef, undef, 0.05) until -e "$ARGV[0].stop"' "$1" &
     fi
 done
 exit 7"#;
@@ -157,7 +158,7 @@ fn lab_a_node_that_leaves_by_force_keeps_who_cannot_come_home() {
     let mut child = bed.start_on(2, bed.script("own", CLINGS, &[&file]));
     bed.must_move_of(2, child.pid(), "node2");
     fs::write(file.with_extension("cling"), "").unwrap();
-    let _debugger = crate::processes::Debugger::attach(&bed, "own", "node2");
+    bed::eventually("it has its lock", || fs::metadata(file.with_extension("locked")).map_err(|error| error.to_string()));
     let daemon = bed.shim_of(2, child.pid());
     let why = ctl(&bed, 2, &["leave", "--wait", "0"]).unwrap_err();
     assert!(why.contains("still a member") && why.contains("on node2"), "{why}");

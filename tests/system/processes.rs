@@ -125,30 +125,6 @@ pub(crate) fn kill_dumping(criu: i32) {
     assert!(mosix_criu::kill_dumping(criu, std::time::Duration::from_secs(40)), "CRIU {criu} is never between two calls");
 }
 
-/// Traces a process from outside its node, as an administrator's debugger would. CRIU cannot dump it until this is dropped.
-pub(crate) struct Debugger(std::process::Child);
-
-impl Debugger {
-    /// Attaches to the process on `node` that has named itself "traced", once there is one.
-    pub(crate) fn attach(bed: &crate::bed::Bed, mark: &str, node: &str) -> Self {
-        const SEIZE_AND_WAIT: &str = "syscall(101, 0x4206, 0 + $ARGV[0], 0, 0) == 0 or die $!; 1 while wait() > 0";
-        let is_target = |pid: &i32| name(*pid).as_deref() == Some("traced") && lab_node(*pid, bed.lab_id()) == node;
-        let pid =
-            crate::bed::eventually("a process asks to be traced", || bed.bodies(mark).into_iter().find(is_target).ok_or("none".into()));
-        let debugger = Self(std::process::Command::new("perl").args(["-e", SEIZE_AND_WAIT, &pid.to_string()]).spawn().unwrap());
-        let is_debugger = |tracer: &i32| tracer.unsigned_abs() == debugger.0.id();
-        crate::bed::eventually("it is traced", || tracer(pid).filter(is_debugger).ok_or("not yet".into()));
-        debugger
-    }
-}
-
-impl Drop for Debugger {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// The name of each thread, and the kernel function in which it waits.
 pub(crate) fn waits(pid: i32) -> Vec<[String; 2]> {
     use mosix_sys::procfs::{text, threads};

@@ -238,13 +238,13 @@ class Guest:
         print("daemon" if finds_memory() else "not at home", flush=True)
         os._exit(0)
 
-    def child_to_trace():
-        PR_SET_NAME = 15
-        if os.fork() == 0:
-            libc.prctl(PR_SET_NAME, b"traced"), time.sleep(600)
+    def lock_by_mapping():
+        with open("only-mapped", "wb+", buffering=0) as file:
+            file.write(b"."), fcntl.flock(file, fcntl.LOCK_EX)
+            libc.mmap(None, 1, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), 0)
 
     def stranded():
-        """A group with a traced process cannot come home: each call must fail, not hang or run on the holder."""
+        """A process that holds a lock only by a mapping cannot come home: each call must fail, not hang or run on the holder."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         return "stranded" if all(libc.shmget(KEY, 4096, CREATE) == -1 for _ in range(5)) else "the call has run"
 

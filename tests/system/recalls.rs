@@ -135,8 +135,7 @@ fn lab_a_call_fails_if_its_process_cannot_come_home() {
     let Some(bed) = Bed::boot("stranded", 3, false) else { return };
     let (_, mut guest) = start(&bed);
     bed.must_move(guest.child.pid(), "node2");
-    guest.run("child_to_trace");
-    let _debugger = crate::processes::Debugger::attach(&bed, "guest", "node2");
+    guest.run("lock_by_mapping");
     assert_eq!(guest.run("stranded"), "stranded");
     eventually("an event names the call", || {
         let events = ctl(&bed, 0, &["events"])?;

@@ -177,18 +177,20 @@ impl Agent {
         PollTimeout::try_from(due.saturating_duration_since(Instant::now()) + Duration::from_micros(999)).unwrap_or(PollTimeout::NONE)
     }
 
-    /// For a dump that has begun while the guest still runs: the shim may be waiting to stop a thread whose call is held.
+    /// For a dump that has begun while the guest still runs: the shim may be waiting to stop a thread whose call is held, or for a server that
+    /// starts a thread for each connection.
     pub(crate) fn serve_calls_until_order(&mut self) -> Result<()> {
         while !self.control.has_order_within(Duration::ZERO) {
             self.publish_pending_output();
             let (kills, fence) = (self.recalls.kill_interest(), self.files.server_fence.as_ref().map(AsFd::as_fd));
-            let mut fds: Vec<_> =
-                [fence, kills, Some(self.control.as_fd())].into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            let always = [self.control.as_fd(), self.processes.report_interest()];
+            let mut fds: Vec<_> = fence.into_iter().chain(kills).chain(always).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
             let _ = poll(&mut fds, PollTimeout::NONE);
             if fence.is_some() && fds[0].any() == Some(true) {
                 self.serve_server_fence()?;
             }
             self.serve_kill()?;
+            self.report_processes(Look::Forks)?;
         }
         Ok(())
     }

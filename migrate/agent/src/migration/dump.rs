@@ -184,6 +184,7 @@ impl Agent {
                 && !self.control.has_order_within(ACCEPT_INTERVAL)
             {
                 self.recalls.accept_backlog(&self.freezer.members());
+                self.report_processes(Look::Forks)?;
             }
             if guest_runs {
                 self.serve_calls_until_order()?;

@@ -9,6 +9,7 @@ use mosix_protocol::agent::{HeldCall, Stay};
 use mosix_sys::{procfs, sys};
 
 use super::births::Births;
+use super::kills::is_of_guest;
 use super::notifier::Held;
 use table::Subject;
 
@@ -64,8 +65,7 @@ impl Lookups {
     fn is_local(&mut self, tid: i32, path: &str, reads: bool, births: &Births) -> bool {
         let is_local = match table::subject(path, reads) {
             Subject::Local => true,
-            // The agent's own processes and the proxies have no filter.
-            Subject::Process(pid) => procfs::status(pid).map_or(births.start_of(pid).is_some(), |status| status.seccomp),
+            Subject::Process(pid) => is_of_guest(pid) || births.start_of(pid).is_some() && procfs::status(pid).is_err(),
             Subject::Existence(pid) => births.start_of(pid).is_some() || Path::new(&format!("/proc/{pid}")).exists(),
             Subject::Disk if self.monitor == Some(tid) => true,
             Subject::Counters | Subject::Disk => {

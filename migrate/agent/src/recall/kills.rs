@@ -66,9 +66,10 @@ pub(super) fn pair() -> io::Result<(Requests, Forwarder)> {
     Ok((Requests { socket: inits, _peer: socket.try_clone()? }, Forwarder { socket }))
 }
 
-/// Whether a process or thread belongs to the guest: the agent's processes have no filter.
+/// Whether a process or thread belongs to the guest: the agent's processes have no filter. Neither has a restored zombie.
 pub(crate) fn is_of_guest(pid: i32) -> bool {
-    procfs::status(pid).is_ok_and(|status| status.seccomp)
+    let has_filter = |pid: i32| procfs::status(pid).is_ok_and(|status| status.seccomp);
+    procfs::status(pid).is_ok_and(|status| status.seccomp || status.state == 'Z' && has_filter(status.ppid))
 }
 
 impl Forwarder {
