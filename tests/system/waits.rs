@@ -15,6 +15,7 @@ use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, eventually};
 use crate::counter::STATUS;
+use crate::scenario::Scenario;
 
 /// Variable with the name of the program's files; without it the test below does nothing.
 const FILE: &str = "MOSIX_TEST_WAITS_FILE";
@@ -104,6 +105,22 @@ fn lab_moves_interrupt_no_wait_and_lose_no_datagram() {
     let status = bed::status(&mut child);
     assert_eq!(status.code(), Some(STATUS), "{}", fs::read_to_string(file.with_extension("bad")).unwrap_or_default());
     bed.assert_nothing_left();
+}
+
+#[test]
+fn lab_sleeps_alarms_and_timers_end_as_at_home_in_first_moves_and_rebuilds() {
+    const SCRIPT: &str = r#"waits() {
+        filed job.out "$1" </dev/null
+        pid=$!
+        await test -s job.out
+        for node in node2 home node2 home node2 home node2 home node2 home; do move $pid $node || { cat job.out; false; }; done
+        touch end
+        wait $pid || { cat job.out; false; }
+    }
+"#;
+    let Some(bed) = Bed::boot("exact-waits", 2, false) else { return };
+    let program = bed.compile("waits", include_str!("waits.c"), &["-pthread"]);
+    Scenario::start(&bed, "alarms", SCRIPT, &["waits", program.to_str().unwrap()]).finish();
 }
 
 #[test]

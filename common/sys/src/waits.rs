@@ -10,7 +10,7 @@ use libc::user_regs_struct;
 
 use crate::partial;
 use crate::sys::{self, Stop};
-use crate::tracee::{ignore_gone, wait_stop};
+use crate::tracee::{ALL_BLOCKED, ignore_gone, wait_stop};
 use crate::visit::{CS_64, VisitError, as_tracer, failed, os, seize_others};
 
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
@@ -53,7 +53,9 @@ const RESTARTED: &[i64] = &[
 ];
 
 /// The same, but any signal with a function ends them.
-const ENDED: [i64; 8] = [
+const ENDED: [i64; 10] = [
+    libc::SYS_nanosleep,
+    libc::SYS_clock_nanosleep,
     libc::SYS_poll,
     libc::SYS_semop,
     libc::SYS_semtimedop,
@@ -70,39 +72,55 @@ pub fn is_restarted(call: i64) -> bool {
     RESTARTED.contains(&call)
 }
 
-/// Whether a call that has failed with EINTR can be made again; `arguments` are its first four.
+/// Whether a call that has failed with EINTR can be made again. A sleep then needs its [`remainder`].
 #[must_use]
-pub fn can_be_repeated(call: i64, arguments: [u64; 4]) -> bool {
-    let [first, second, third, fourth] = arguments;
-    // The kernel has written there how much is left.
-    let goes_on = |wanted: u64, left: u64| left == 0 || left == wanted;
+pub fn can_be_repeated(call: i64) -> bool {
+    RESTARTED.contains(&call) || ENDED.contains(&call)
+}
+
+/// The registers `rdi` and `rdx` with which an interrupted sleep asks for the time that the kernel has stored as left. `arguments` are its
+/// first four.
+#[must_use]
+pub fn remainder(call: i64, arguments: [u64; 4]) -> (u64, u64) {
+    match (call, arguments) {
+        (libc::SYS_nanosleep, [_, left @ (1..), third, _]) => (left, third),
+        (libc::SYS_clock_nanosleep, [clock, flags, _, left @ (1..)]) if flags as i32 & libc::TIMER_ABSTIME == 0 => (clock, left),
+        (_, [first, _, third, _]) => (first, third),
+    }
+}
+
+/// The signal mask that holds while this call of a thread waits. `None`: the thread's own.
+#[must_use]
+pub fn mask_of(tid: i32, call: i64, arguments: [u64; 6]) -> Option<u64> {
+    let word = |address: u64| {
+        let mut bytes = [0; 8];
+        (address != 0 && sys::read_memory(tid, address, &mut bytes).ok()? == bytes.len()).then(|| u64::from_ne_bytes(bytes))
+    };
     match call {
-        libc::SYS_nanosleep => goes_on(first, second),
-        libc::SYS_clock_nanosleep => goes_on(third, fourth),
-        _ => RESTARTED.contains(&call) || ENDED.contains(&call),
+        libc::SYS_rt_sigsuspend => word(arguments[0]),
+        libc::SYS_ppoll => word(arguments[3]),
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => word(arguments[4]),
+        libc::SYS_pselect6 => word(word(arguments[5])?),
+        _ => None,
     }
 }
 
 /// For a thread under ptrace that is about to enter a wait again: the registers with which the kernel repeats that call, unless a signal
-/// handler runs first. Otherwise the handler would run before the call, which would then wait as if no signal had come.
+/// handler runs first. Otherwise the handler would run before the call, which would then wait as if no signal had come. The thread blocks the
+/// signals `blocked` until then. If the call blocks more, it is left as it is, since these must not end it.
 #[must_use]
-pub fn interruptible(tid: i32, rewound: user_regs_struct) -> user_regs_struct {
+pub fn interruptible(tid: i32, rewound: user_regs_struct, blocked: u64) -> user_regs_struct {
     const SYSCALL: [u8; 2] = [0x0f, 0x05];
+    let user_regs_struct { rdi, rsi, rdx, r10, r8, r9, .. } = rewound;
     // A read of a regular file waits only if the file is served, and never fails with EINTR at home.
-    let is_stream = || std::fs::metadata(format!("/proc/{tid}/fd/{}", rewound.rdi as i32)).is_ok_and(|it| !it.is_file() && !it.is_dir());
+    let is_stream = || std::fs::metadata(format!("/proc/{tid}/fd/{}", rdi as i32)).is_ok_and(|it| !it.is_file() && !it.is_dir());
     let result = match rewound.rax as i64 {
         libc::SYS_read | libc::SYS_readv if is_stream() => ERESTARTSYS,
-        libc::SYS_futex if [libc::FUTEX_WAIT, libc::FUTEX_WAIT_BITSET].contains(&(rewound.rsi as i32 & libc::FUTEX_CMD_MASK)) => {
-            ERESTARTSYS
-        }
+        libc::SYS_futex if [libc::FUTEX_WAIT, libc::FUTEX_WAIT_BITSET].contains(&(rsi as i32 & libc::FUTEX_CMD_MASK)) => ERESTARTSYS,
         libc::SYS_wait4 | libc::SYS_waitid | libc::SYS_accept | libc::SYS_accept4 | libc::SYS_recvfrom | libc::SYS_recvmsg => ERESTARTSYS,
-        libc::SYS_pause | libc::SYS_select | libc::SYS_nanosleep | libc::SYS_clock_nanosleep | libc::SYS_poll | libc::SYS_epoll_wait => {
-            ERESTARTNOHAND
-        }
-        // Without a mask of their own. glibc's select(3) is the first.
-        libc::SYS_pselect6 if rewound.r9 == 0 => ERESTARTNOHAND,
-        libc::SYS_ppoll if rewound.r10 == 0 => ERESTARTNOHAND,
-        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 if rewound.r8 == 0 => ERESTARTNOHAND,
+        call if mask_of(tid, call, [rdi, rsi, rdx, r10, r8, r9]).is_some_and(|mask| mask & ALL_BLOCKED & !blocked != 0) => return rewound,
+        libc::SYS_pause | libc::SYS_rt_sigsuspend | libc::SYS_select | libc::SYS_pselect6 | libc::SYS_ppoll => ERESTARTNOHAND,
+        call if ENDED.contains(&call) => ERESTARTNOHAND,
         _ => return rewound,
     };
     // A call that has returned can have left such a number, too.
@@ -164,11 +182,11 @@ pub fn repeat(tid: i32) -> io::Result<()> {
 
 /// Registers with which a thread that was stopped with these makes its call again, if it is such a one.
 pub(crate) fn repeated(now: user_regs_struct) -> user_regs_struct {
-    let is_wait = |call| can_be_repeated(call, [now.rdi, now.rsi, now.rdx, now.r10]);
-    let was_ended = now.rax == EINTR && i64::try_from(now.orig_rax).is_ok_and(is_wait);
+    let was_ended = now.rax == EINTR && i64::try_from(now.orig_rax).is_ok_and(can_be_repeated);
     // The kernel would have it go on by restart_syscall(2), which a dump breaks. Without a time limit it can as well begin again.
     let is_endless = now.rax == ERESTART_RESTARTBLOCK && now.orig_rax == libc::SYS_poll as u64 && (now.rdx as i32) < 0;
-    if now.cs == CS_64 && (was_ended || is_endless) { user_regs_struct { rax: ERESTARTNOHAND, ..now } } else { now }
+    let (rdi, rdx) = remainder(now.orig_rax.cast_signed(), [now.rdi, now.rsi, now.rdx, now.r10]);
+    if now.cs == CS_64 && (was_ended || is_endless) { user_regs_struct { rax: ERESTARTNOHAND, rdi, rdx, ..now } } else { now }
 }
 
 /// As [`repeated`], for a thread that gets its registers from `rt_sigreturn`, after which the kernel restarts nothing. A timeout begins anew.

@@ -9,7 +9,7 @@ use mosix_sys::{sys, waits as kernel_waits};
 use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
-use crate::waits::{Mask, Timeout, milliseconds};
+use crate::waits::{Timeout, milliseconds};
 use crate::{Call, Restart};
 
 pub(crate) const EINTR: i64 = -(libc::EINTR as i64);
@@ -107,6 +107,20 @@ impl Calls {
         Ok(())
     }
 
+    /// At the first stop of a thread that has had no tracer before its restore. CRIU has rewound the call in which it waited, and a signal
+    /// handler must still end that.
+    pub(crate) fn adopt(&mut self, tid: i32) -> io::Result<()> {
+        let rewound = sys::registers(tid)?;
+        // Only the `syscall` instruction leaves its own end in `rcx`.
+        if rewound.orig_rax.cast_signed() >= 0 || rewound.rcx != rewound.rip + SYSCALL.len() as u64 {
+            return Ok(());
+        }
+        // `hide_stop` blocks what the call blocks.
+        let interrupted = kernel_waits::interruptible(tid, rewound, u64::MAX);
+        self.wait = begin(tid, call_in(&interrupted), None)?;
+        sys::set_registers(tid, interrupted)
+    }
+
     /// At a stop that the program must not notice: the tracer's own, that of job control, or that for an ignored signal.
     pub(crate) fn hide_stop(&mut self, tid: i32) -> io::Result<()> {
         if let Some(interrupted) = self.interrupted {
@@ -124,7 +138,7 @@ impl Calls {
             let Some(number) = noted.map(|noted| noted.number).or(call.unnoted_original()) else { return Ok(()) };
             call.number = number;
         }
-        if result == EINTR && !kernel_waits::can_be_repeated(call.number, [registers.rdi, registers.rsi, registers.rdx, registers.r10]) {
+        if result == EINTR && !kernel_waits::can_be_repeated(call.number) {
             return Ok(());
         }
         if self.wait.is_none_or(|wait| wait.call != call) {
@@ -135,7 +149,7 @@ impl Calls {
             sys::set_registers(tid, registers)?;
         }
         let mut own_mask = None;
-        if let Some(mask) = mask_of(tid, &call) {
+        if let Some(mask) = kernel_waits::mask_of(tid, call.number, call.arguments) {
             let own = *own_mask.insert(sys::blocked(tid)?);
             sys::set_blocked(tid, own | mask)?;
         }
@@ -188,14 +202,6 @@ fn begin(tid: i32, call: Call, remainder: Option<u64>) -> io::Result<Option<Wait
     });
     let Some(length) = length else { return Ok(None) };
     Ok(now()?.checked_add(length).map(|deadline| Wait { call, deadline }))
-}
-
-fn mask_of(tid: i32, call: &Call) -> Option<u64> {
-    let word = |address| read_words(tid, address).map(|[word]| word);
-    match call.mask()? {
-        Mask::At(address) => word(address),
-        Mask::Behind(address) => word(word(address)?),
-    }
 }
 
 fn now() -> io::Result<Duration> {

@@ -18,7 +18,7 @@
 //! | `tracer` | all threads: births, exits, and holding them |
 //! | `thread` | the stops of one thread |
 //! | `calls` | how a thread repeats a call |
-//! | `waits` | the timeouts and signal masks among the arguments of calls |
+//! | `waits` | the timeouts among the arguments of calls |
 //! | `park` | the state that travels beside the images |
 //! | `undo` | takes back a fork |
 //! | `requests` | the socket for other processes |

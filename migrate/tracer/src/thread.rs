@@ -66,6 +66,8 @@ pub(crate) struct Thread {
     pub(crate) owes_stop: bool,
     /// The result of its current call is to be reported.
     pub(crate) is_watched: bool,
+    /// It was seized without a record, and has not stopped since.
+    pub(crate) is_new: bool,
     /// The state that it lacks.
     pub(crate) parked: Option<Saved>,
     /// The caller of vfork(2) that cannot stop until this child has executed a program or exited.
@@ -191,6 +193,9 @@ impl Thread {
                     return self.ask(Question::Birth, Event::Born);
                 }
                 self.parked.take().map_or(Ok(()), |saved| saved.put_back(tid))?;
+                if std::mem::take(&mut self.is_new) {
+                    self.calls.adopt(tid)?;
+                }
                 self.end_call(tid)?;
                 self.calls.hide_stop(tid)?;
                 self.hold_or_resume(tid)?;

@@ -62,7 +62,10 @@ impl Tracer {
             for tid in procfs::threads(*pid).unwrap_or_default() {
                 let parked = parked.0.get(&tid).copied();
                 let calls = parked.map(|saved| saved.calls).unwrap_or_default();
-                self.threads.insert(tid, Thread { calls, parked, awaits_leader: awaits_stop && tid != *pid, ..Thread::default() });
+                self.threads.insert(
+                    tid,
+                    Thread { calls, parked, is_new: parked.is_none(), awaits_leader: awaits_stop && tid != *pid, ..Thread::default() },
+                );
                 self.attach(tid).map_err(|error| io::Error::new(error.kind(), format!("cannot trace thread {tid}: {error}")))?;
             }
         }

@@ -1,4 +1,4 @@
-//! Where calls have their timeouts and signal masks. Pure.
+//! Where calls have their timeouts. Pure.
 
 use std::time::Duration;
 
@@ -25,14 +25,6 @@ pub(crate) enum Timeout {
     Milliseconds(usize),
     /// The address of a `timespec`.
     Timespec(usize),
-}
-
-/// Where a call has the signal mask that holds while it waits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mask {
-    At(u64),
-    /// The address of its address.
-    Behind(u64),
 }
 
 impl Call {
@@ -65,17 +57,6 @@ impl Call {
             _ => 0,
         };
         (address != 0).then_some(address)
-    }
-
-    pub(crate) fn mask(&self) -> Option<Mask> {
-        let at = |index: usize| Some(self.arguments[index]).filter(|address| *address != 0);
-        match self.number {
-            libc::SYS_rt_sigsuspend => at(0).map(Mask::At),
-            libc::SYS_ppoll => at(3).map(Mask::At),
-            libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => at(4).map(Mask::At),
-            libc::SYS_pselect6 => at(5).map(Mask::Behind),
-            _ => None,
-        }
     }
 
     /// The call that restart_syscall(2) continues, if it has no relative timeout and so was not noted. Its arguments are still in place.

@@ -6,7 +6,7 @@
 //! first, and the new call would not learn of it: then it stays at EINTR ([`super::signals`]).
 //! Of calls that had been stopped before, [`super::restarts`] knows which they are.
 
-use mosix_sys::waits::{can_be_repeated, is_restarted};
+use mosix_sys::waits::{can_be_repeated, is_restarted, remainder};
 
 use super::cores::Cores;
 use super::messages::{UserX86Regs, UserX86RegsMode};
@@ -56,10 +56,11 @@ fn after_stop(now: UserX86Regs, signal: Option<Interruption>) -> Option<UserX86R
 /// The registers as they were before the call, if it is one to be made again.
 fn again(now: UserX86Regs) -> Option<UserX86Regs> {
     let number = i64::try_from(now.orig_ax).ok()?;
-    if now.ax != EINTR || is_32_bit(&now) || !can_be_repeated(number, [now.di, now.si, now.dx, now.r10]) {
+    if now.ax != EINTR || is_32_bit(&now) || !can_be_repeated(number) {
         return None;
     }
-    Some(UserX86Regs { ax: now.orig_ax, ip: now.ip.checked_sub(SYSCALL_BYTES)?, ..now })
+    let (di, dx) = remainder(number, [now.di, now.si, now.dx, now.r10]);
+    Some(UserX86Regs { di, dx, ax: now.orig_ax, ip: now.ip.checked_sub(SYSCALL_BYTES)?, ..now })
 }
 
 #[cfg(test)]
@@ -82,8 +83,8 @@ mod tests {
         // Not from a system call.
         assert_eq!(after(interrupted(-1)), None);
         let sleep = UserX86Regs { di: 0x7000, ..interrupted(libc::SYS_nanosleep) };
-        assert!(after(UserX86Regs { si: 0x7000, ..sleep }).is_some() && after(UserX86Regs { si: 0, ..sleep }).is_some());
-        assert_eq!(after(UserX86Regs { si: 0x8000, ..sleep }), None, "the program itself knows how much is left");
+        let asked = [0, 0x7000, 0x8000].map(|si| after(UserX86Regs { si, ..sleep }).map(|again| again.di));
+        assert_eq!(asked, [0x7000, 0x7000, 0x8000].map(Some));
     }
 
     #[test]

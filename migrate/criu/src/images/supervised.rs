@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use mosix_sys::waits::remainder;
+
 use super::cores::Cores;
 use super::messages::{Core, Seccomp, SeccompFilter, SeccompMode, UserX86Regs};
 use super::{ImageError, Records, seccomp};
@@ -111,12 +113,12 @@ fn unpark(core: &mut Core, parked: &Parked) {
 /// The same call with the rest of its timeout, for a copy that gets no tracer.
 fn with_timeout(call: UserX86Regs, left: Duration) -> UserX86Regs {
     let left_ms = left.as_nanos().div_ceil(1_000_000).min(i32::MAX as u128) as u64;
+    let (di, dx) = remainder(call.ax.cast_signed(), [call.di, call.si, call.dx, call.r10]);
     match call.ax.cast_signed() {
         libc::SYS_poll => UserX86Regs { dx: left_ms, ..call },
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => UserX86Regs { r10: left_ms, ..call },
-        // The kernel has written there how much is left.
-        libc::SYS_nanosleep if call.si != 0 => UserX86Regs { di: call.si, ..call },
-        libc::SYS_clock_nanosleep if call.r10 != 0 => UserX86Regs { dx: call.r10, ..call },
+        libc::SYS_nanosleep if call.si != 0 => UserX86Regs { di, ..call },
+        libc::SYS_clock_nanosleep if call.r10 != 0 => UserX86Regs { dx, ..call },
         // Their timeout is in memory, perhaps for other calls, too. This waits as long, for nothing, and says the same when it ends.
         libc::SYS_nanosleep | libc::SYS_clock_nanosleep if left_ms < i32::MAX as u64 => {
             UserX86Regs { ax: libc::SYS_poll as u64, di: 0, si: 0, dx: left_ms, ..call }

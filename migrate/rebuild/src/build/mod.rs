@@ -208,8 +208,9 @@ impl Site<'_> {
         signals::arm_timers(&mut self.leader, process)?;
         self.leader.call(syscall!(SYS_munmap, RESERVED.start, RESERVED.end - RESERVED.start))?;
         for (thread, core) in self.threads().zip(process.cores()) {
-            registers::set_general(thread.tid(), &core.cpu.gpregs)?;
-            sys::set_blocked(thread.tid(), if thread.tid() == pid { core.task.blk_sigset } else { core.thread.blk_sigset() })?;
+            let blocked = if thread.tid() == pid { core.task.blk_sigset } else { core.thread.blk_sigset() };
+            registers::set_general(thread.tid(), &core.cpu.gpregs, blocked)?;
+            sys::set_blocked(thread.tid(), blocked)?;
         }
         // SIGSTOP is the only signal that a held stub takes.
         if must_stop || !self.leader.tracee.kept.is_empty() {

@@ -32,10 +32,11 @@ fn general(saved: &UserX86Regs) -> user_regs_struct {
 }
 
 /// Sets the general registers of a thread whose memory and descriptors are complete. CRIU has rewound the system call in which it was stopped.
-pub(super) fn set_general(tid: i32, saved: &UserX86Regs) -> Result<()> {
+/// `blocked` is its signal mask.
+pub(super) fn set_general(tid: i32, saved: &UserX86Regs, blocked: u64) -> Result<()> {
     let saved = general(saved);
     let rewound = user_regs_struct { orig_rax: u64::MAX, ..saved };
-    Ok(sys::set_registers(tid, if saved.orig_rax == u64::MAX { rewound } else { mosix_sys::waits::interruptible(tid, rewound) })?)
+    Ok(sys::set_registers(tid, if saved.orig_rax == u64::MAX { rewound } else { mosix_sys::waits::interruptible(tid, rewound, blocked) })?)
 }
 
 /// Sets the floating-point and vector registers, which injected calls do not change.
