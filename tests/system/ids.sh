@@ -19,6 +19,8 @@ makes() {
 finish() {
     touch end
     for pid; do wait "$pid" || { tail -n 3 ./*.out; false; }; done
+    sort -k 1,1n -k 2,2n claims/* | awk '$1 == id && $2 < until { print "in use twice: " id; exit 1 } { id = $1; until = $3 }'
+    [ "$(cat claims/* | wc -l)" -ge "$(made ./*.out)" ]
 }
 
 clash() {
