@@ -57,6 +57,12 @@ impl Requests {
         self.clients.iter().map(|client| client.socket.as_fd()).chain([self.listener.as_fd()])
     }
 
+    /// Whether a client has threads, or waits for them.
+    #[must_use]
+    pub fn has_loans(&self) -> bool {
+        self.clients.iter().any(|client| client.loan.is_some())
+    }
+
     /// Serves the requests that have arrived, and ends the loans of closed connections.
     pub fn serve(&mut self, tracer: &mut Tracer) -> io::Result<()> {
         while let Ok(socket) = accept_with(&self.listener, FLAGS) {

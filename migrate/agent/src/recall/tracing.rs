@@ -13,6 +13,8 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::{getpriority_process, setpriority_process};
+use rustix::thread::gettid;
 
 use super::births::Births;
 use super::forks::Forks;
@@ -54,8 +56,7 @@ pub(super) fn run(
     mut forks: Forks,
     mut judge: impl Judge,
 ) -> Result<()> {
-    // Threads of the guest wait for this one.
-    let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
+    let (usual_nice, mut is_urgent) = (getpriority_process(Some(gettid()))?, false);
     let stops = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let (mut tracing, mut has_more) = (Tracing::default(), false);
     loop {
@@ -80,6 +81,10 @@ pub(super) fn run(
         }
         if has_requests {
             requests.serve(&mut tracing.tracer)?;
+        }
+        // A loan is downtime. At other times a guest that calls in a loop would starve its neighbours through this thread.
+        if std::mem::replace(&mut is_urgent, requests.has_loans()) != is_urgent {
+            let _ = setpriority_process(Some(gettid()), if is_urgent { -20 } else { usual_nice });
         }
         has_more = tracing.serve_events(&mut forks, &mut judge)?;
         let granted = requests.lend(&mut tracing.tracer)?;
