@@ -162,3 +162,34 @@ fn lab_a_time_limit_comes_to_its_end_however_often_one_moves() {
     };
     assert!(status.success() && moves > 1, "{status} after {moves} moves");
 }
+
+#[test]
+fn lab_a_signal_interrupts_the_read_of_a_served_pipe_only_if_its_handler_wants_that() {
+    const SCRIPT: &str = r#"exec 7<> <(:)
+guest "
+for interrupts, expected in (False, 5), (True, -errno.EINTR):
+    signal.siginterrupt(signal.SIGUSR1, interrupts)
+    results = []
+    def read():
+        count = libc.read(7, ctypes.create_string_buffer(10), 10)
+        results.append(count if count >= 0 else -ctypes.get_errno())
+    reader = threading.Thread(target=read)
+    reader.start()
+    for _ in itertools.count() if interrupts else range(30):
+        if results: break
+        libc.tgkill(os.getpid(), reader.native_id, signal.SIGUSR1), time.sleep(0.02)
+    if not interrupts: os.write(7, b'token')
+    reader.join()
+    assert results == [expected], results
+os.mkdir('read'), step('end')" "
+import ctypes, errno, itertools, threading
+libc = ctypes.CDLL(None, use_errno=True)
+signal.signal(signal.SIGUSR1, lambda *_: None)"
+creates read
+runs_on $pid node2
+touch end
+wait $pid
+"#;
+    let Some(bed) = Bed::boot("served-read", 2, false) else { return };
+    Scenario::start(&bed, "served-read", SCRIPT, &[]).finish();
+}

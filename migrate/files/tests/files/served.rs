@@ -16,7 +16,6 @@ use std::time::Duration;
 use mosix_files::protocol::{Done, UserCall, Versions, receive, send};
 use mosix_files::{Answer, Ask, Fragments, Hooks, Mount, Orders, Originals, Placed, Server, Shown, What, execute};
 use nix::poll::{PollFd, PollFlags};
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use nix::unistd::{ForkResult, fork};
 
 /// The description at home, and the same as the guest has it.
@@ -301,40 +300,6 @@ fn who_waits_for_a_pipe_keeps_nobody_and_writes_all() {
         assert_eq!(writing.join().unwrap(), MUCH);
     });
     drop(writer);
-}
-
-extern "C" fn ignore(_signal: libc::c_int) {}
-
-#[test]
-fn a_signal_interrupts_a_read_only_if_its_handler_wants_that() {
-    let (reader, writer) = nix::unistd::pipe2(nix::fcntl::OFlag::O_NONBLOCK | nix::fcntl::OFlag::O_CLOEXEC).unwrap();
-    let Some(Served { home: _home, guest, orders: _server, closed: _closed, .. }) = serve(reader.into(), true, libc::O_RDONLY) else {
-        return;
-    };
-    let mut writer = File::from(writer);
-    for (flags, is_interrupted) in [(SaFlags::SA_RESTART, false), (SaFlags::empty(), true)] {
-        // SAFETY: the handler does nothing.
-        unsafe { sigaction(Signal::SIGUSR1, &SigAction::new(SigHandler::Handler(ignore), flags, SigSet::empty())) }.unwrap();
-        let result = std::thread::scope(|scope| {
-            let (tell, started) = channel();
-            let guest = &guest;
-            let reading = scope.spawn(move || {
-                // SAFETY: it always works.
-                tell.send(unsafe { libc::pthread_self() }).unwrap();
-                let mut bytes = [0; 10];
-                (&*guest).read(&mut bytes)
-            });
-            let thread = started.recv().unwrap();
-            std::thread::sleep(Duration::from_millis(30));
-            // SAFETY: the thread waits, and is joined below.
-            assert_eq!(unsafe { libc::pthread_kill(thread, libc::SIGUSR1) }, 0);
-            std::thread::sleep(Duration::from_millis(100));
-            assert_eq!(reading.is_finished(), is_interrupted);
-            writer.write_all(b"token").unwrap();
-            reading.join().unwrap()
-        });
-        assert_eq!(result.map_err(|error| error.kind()), if is_interrupted { Err(std::io::ErrorKind::Interrupted) } else { Ok(5) });
-    }
 }
 
 #[test]
