@@ -75,7 +75,10 @@ fn lab_a_process_finds_its_files_on_nodes_that_have_none_of_them() {
     let mut python = Path::new("/usr/bin/python3").exists().then(|| bed.start(bed.program("mapper", python.collect())));
     let goes_on = || {
         let before = lines(&job.join("log")).len();
-        eventually("it writes on at home", || if lines(&job.join("log")).len() > before + 50 { Ok(()) } else { Err(format!("{before}")) });
+        // Each step has its own patience, because the test is not about speed.
+        for goal in (before..=before + 50).step_by(10) {
+            eventually("it writes on at home", || if lines(&job.join("log")).len() > goal { Ok(()) } else { Err(format!("{goal}")) });
+        }
     };
     goes_on();
     for (round, target) in ["node2", "node3", "home", "node3"].into_iter().enumerate() {
