@@ -10,6 +10,7 @@
 
 #![no_std]
 
+pub mod interrupted;
 mod ipc;
 mod offsets;
 pub mod overlay;

@@ -143,24 +143,29 @@ fn lab_a_limit_on_cpu_time_comes_to_its_end_however_often_one_moves() {
 }
 
 #[test]
-fn lab_a_time_limit_comes_to_its_end_however_often_one_moves() {
-    let Some(bed) = Bed::borrow("limit") else { return };
-    bed.throttle();
-    // poll(2) of nothing, for 6 s: longer than between two moves.
-    let argv = ["perl", "-e", "exit 3 if syscall(7, 0, 0, 6000) != 0"].map(Into::into).to_vec();
-    let mut child = bed.start(bed.program("limit", argv));
-    let begun = Instant::now();
-    let mut moves = 0;
-    let status = loop {
-        if let Some(status) = child.wait_for(Some(Duration::from_millis(300))).unwrap() {
-            break status;
-        }
-        assert!(begun.elapsed() < LONG, "it waits for ever, after {moves} moves");
-        let target = ["node2", "node3", "node1"][moves % 3];
-        // It may end just then.
-        moves += usize::from(bed.migrate(child.pid(), target).is_ok());
-    };
-    assert!(status.success() && moves > 1, "{status} after {moves} moves");
+fn lab_timeouts_expire_however_often_a_process_moves_or_is_saved() {
+    // Each wait is longer than a round.
+    const SCRIPT: &str = r#"waits() {
+        for route in "node2 home" "node2 node3 home" checkpoint; do
+            filed job.out "$1" 6000 </dev/null
+            pid=$! rounds=0
+            await test -s job.out
+            while kill -0 $pid 2>/dev/null; do
+                test $((rounds += 1)) -lt 100
+                for node in $route; do
+                    if [ $node = checkpoint ]; then step=(checkpoint $pid "$here/saved$rounds"); else step=(migrate $pid $node); fi
+                    # It may end just then.
+                    mosixctl "${step[@]}" || { sleep 1; exits 1 kill -0 $pid; }
+                    sleep 0.2
+                done
+            done
+            wait $pid || { cat job.out; false; }
+        done
+    }
+"#;
+    let Some(bed) = Bed::boot("timeouts", 3, false) else { return };
+    let program = bed.compile("timeouts", include_str!("../../common/sys/tests/sys/timeouts.c"), &["-pthread", "-fexceptions"]);
+    Scenario::start(&bed, "expiry", SCRIPT, &["waits", program.to_str().unwrap()]).finish();
 }
 
 #[test]

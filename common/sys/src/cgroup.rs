@@ -60,6 +60,13 @@ impl Cgroup {
         Ok(procfs::list(&std::fs::read_to_string(self.dir.join("cgroup.procs"))?).collect())
     }
 
+    /// Processes in it and in its descendants.
+    pub fn all_processes(&self) -> Vec<i32> {
+        let below =
+            std::fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()));
+        below.flat_map(|entry| Self::new(entry.path()).all_processes()).chain(self.processes().unwrap_or_default()).collect()
+    }
+
     /// Lets all tasks resume.
     pub fn thaw(&self) -> io::Result<()> {
         std::fs::write(self.dir.join("cgroup.freeze"), "0")

@@ -74,6 +74,8 @@ pub enum Request {
     TakeBack(Vec<i32>),
     /// Ends the dump of these processes: they have left.
     Forget(Vec<i32>),
+    /// The freezer may have ended calls of this process. They are made again at the thaw.
+    RepeatWaits(i32),
     /// See [`Catch`].
     Catch(i32, Catch),
     /// Lets the call of a suspended thread fail with this `errno`.

@@ -19,6 +19,8 @@ use crate::procfs::{self, maps, text};
 use crate::visit::{CS_64, Threads, VisitError, failed, interrupted_sequence, os, visit};
 use crate::{sys, waits};
 
+/// Size of its code.
+pub(crate) const CODE_BYTES: usize = BYTES;
 /// Interval at which [`Hold::renew`] should be called.
 pub const RENEWAL: Duration = Duration::from_nanos(SLICE_NS / 4);
 /// Time limit for the process to stop. It needs a CPU for that.

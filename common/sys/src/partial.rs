@@ -18,11 +18,11 @@ use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, getxattr, statx};
 
 use self::code::Shape;
 use self::rule::{Condition, Rule, rule};
-use crate::procfs::{fdinfo, open_flags, text};
+use crate::procfs::{fdinfo, open_flags};
 use crate::sys::{self, read_memory};
 use crate::tracee::{Failure, Injector};
 use crate::visit::{CS_64, Threads, VisitError, failed, visit};
-use crate::waits::ERESTARTNOHAND;
+use crate::waits::{Call, ERESTARTNOHAND, has_ended_wait};
 
 /// Size of the code, which can occupy the end of the last page of a program's own code.
 pub const CODE_BYTES: usize = code::BYTES;
@@ -34,35 +34,10 @@ const LIMIT: Duration = Duration::from_secs(2);
 const MEMORY_DEVICES: u32 = 1;
 const ENDLESS_DEVICES: [u32; 4] = [5, 7, 8, 9];
 
-/// The call in which a thread was stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Call {
-    number: i64,
-    arguments: [u64; 6],
-    /// Address behind the `syscall` instruction.
-    ip: u64,
-}
-
-impl Call {
-    fn read(tid: i32) -> Option<Self> {
-        Self::parse(&text(tid, &format!("task/{tid}/syscall")).ok()?)
-    }
-
-    /// From `/proc/PID/syscall`.
-    fn parse(line: &str) -> Option<Self> {
-        let (number, rest) = line.split_once(' ')?;
-        let words: Option<Vec<u64>> =
-            rest.split_ascii_whitespace().map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok()).collect();
-        let [arguments @ .., _, ip]: [u64; 8] = words?.try_into().ok()?;
-        Some(Self { number: number.parse().ok()?, arguments, ip })
-    }
-
-    /// `None` unless the thread has a count that may be short.
-    fn if_short(now: &user_regs_struct) -> Option<Self> {
-        let call = Self { number: now.orig_rax as i64, arguments: [now.rdi, now.rsi, now.rdx, now.r10, now.r8, now.r9], ip: now.rip };
-        let is_short = now.cs == CS_64 && now.rcx == now.rip && rule(call.number, call.arguments)?.is_short(now.rax);
-        is_short.then_some(call)
-    }
+/// Whether a thread with these registers has a count that may be short.
+fn is_short(now: &user_regs_struct) -> bool {
+    let call = Call::of(now);
+    now.cs == CS_64 && now.rcx == now.rip && rule(call.number, call.arguments).is_some_and(|rule| rule.is_short(now.rax))
 }
 
 /// Number and arguments of the call in which a thread sleeps or was stopped. `None` while it runs.
@@ -99,13 +74,13 @@ impl Rest {
 
     fn of(tid: i32, call: Call) -> Option<Self> {
         let rule = rule(call.number, call.arguments)?;
-        let start = call.ip.checked_sub(code::RETURNED)?;
+        let start = call.address.checked_sub(code::RETURNED)?;
         let entry = match rule.shape {
             // The code goes on with the stack frame that it has.
             Some(_) if place::is_at(tid, start) => start + code::RESUME,
             _ if !holds(tid, rule.condition) => return None,
             Some(_) => place::install(tid)? + code::BEGIN,
-            None => call.ip - STEP_BYTES,
+            None => call.address - STEP_BYTES,
         };
         Some(Self { rule, entry })
     }
@@ -125,13 +100,13 @@ impl Rest {
 
 /// The registers with which a thread that the caller has stopped does the rest of its call; unchanged if there is none.
 pub(crate) fn continued(tid: i32, now: user_regs_struct) -> user_regs_struct {
-    match Call::if_short(&now).and_then(|call| Rest::of(tid, call)?.jump(now.rip, now.rcx, now.rax)) {
+    match is_short(&now).then(|| Rest::of(tid, Call::of(&now))?.jump(now.rip, now.rcx, now.rax)).flatten() {
         Some(Jump { ip, rcx, r11 }) => user_regs_struct { rip: ip + STEP_BYTES, rcx, r11, rax: ERESTARTNOHAND, ..now },
         None => now,
     }
 }
 
-/// Makes sure that a process has room for the code before another tracer stops it. Only one program in fifteen needs a visit for that.
+/// Makes sure that a process has room for the code before another tracer stops it. Only one program in nine needs a visit for that.
 ///
 /// # Errors
 /// From the visit.
@@ -149,7 +124,7 @@ pub fn make_room(pid: i32) -> Result<(), VisitError> {
 /// The same at the end of a visit, if one of the stopped threads needs the code.
 pub(crate) fn make_room_if_needed(injector: &mut Injector) -> Result<(), Failure> {
     let others = injector.others.iter().filter_map(|tid| sys::registers(*tid).ok());
-    let is_needed = others.chain([injector.base]).any(|now| Call::if_short(&now).is_some());
+    let is_needed = others.chain([injector.base]).any(|now| is_short(&now) || has_ended_wait(&now));
     if is_needed && !place::has_room(injector.pid) {
         injector.deadline = std::time::Instant::now() + LIMIT;
         place::map_page(injector)?;
@@ -196,13 +171,6 @@ fn has_no_control(tid: i32, header: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_line_of_proc_is_a_call() {
-        let call = Call::parse("1 0x1 0x7000 0x64 0x0 0x0 0x5 0x7ffc0 0x401002\n");
-        assert_eq!(call, Some(Call { number: 1, arguments: [1, 0x7000, 100, 0, 0, 5], ip: 0x40_1002 }));
-        assert_eq!((Call::parse("-1 0x7ffc0 0x401002\n"), Call::parse("running\n")), (None, None));
-    }
 
     #[test]
     fn a_call_that_begins_again_has_no_count() {

@@ -432,6 +432,13 @@ pub fn read_memory(pid: pid_t, address: u64, buffer: &mut [u8]) -> io::Result<us
     check(done as c_long).map(|n| n as usize)
 }
 
+/// Reads words from the memory of another process. `None` unless all can be read.
+#[must_use]
+pub fn read_words<const COUNT: usize>(pid: pid_t, address: u64) -> Option<[u64; COUNT]> {
+    let mut words = [[0; 8]; COUNT];
+    (read_memory(pid, address, words.as_flattened_mut()).ok()? == 8 * COUNT).then(|| words.map(u64::from_ne_bytes))
+}
+
 /// Writes all of `bytes` to writable foreign memory.
 pub fn write_memory(pid: pid_t, address: u64, bytes: &[u8]) -> io::Result<()> {
     let local = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };

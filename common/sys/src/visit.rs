@@ -4,7 +4,7 @@
 //!
 //! The time (some 100 us). Calls in which it waits go on: registers are put back as they were at the stop, and the kernel decides about the
 //! restart only when the thread leaves it. Those that it would not restart (`epoll_wait`, `semop`, `sigtimedwait`, see signal(7)) are made again
-//! by [`crate::waits`], with their whole time limit. Those that are partly done are completed by [`crate::partial`].
+//! by [`crate::waits`], with the rest of their timeouts. Those that are partly done are completed by [`crate::partial`].
 //! Signals are held back meanwhile and delivered afterwards. A restartable sequence (rseq) that was interrupted is aborted as
 //! by any preemption. A group-stopped process is stopped again afterwards.
 //!
@@ -117,6 +117,8 @@ pub struct Stopped {
     threads: Vec<i32>,
     injector: Injector,
     mask: u64,
+    /// The rest of the timeout of the wait that the stop has ended.
+    time_left: Option<Duration>,
     /// Address and value of `rseq_cs`, if a restartable sequence was interrupted.
     rseq: Option<(u64, u64)>,
     /// It dispatches its system calls, but not ours.
@@ -246,6 +248,7 @@ pub(crate) fn with_stopped(
     limit: Duration,
     work: impl FnOnce(libc::user_regs_struct) -> io::Result<()> + Send,
 ) -> Result<(), VisitError> {
+    waits::watch(|| vec![tid]);
     let deadline = Instant::now() + limit;
     as_tracer(tid, || {
         sys::seize(tid, 0).map_err(os(tid, "PTRACE_SEIZE"))?;
@@ -324,7 +327,7 @@ fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool,
     if injector.base.cs != CS_64 {
         return Err(VisitError::Unsuitable { pid, why: "runs 32-bit code" });
     }
-    let rseq = interrupted_sequence(first);
+    let (rseq, time_left) = (interrupted_sequence(first), waits::time_left(first, &injector.base));
     let mask = sys::blocked(first).map_err(os(pid, "reading the signal mask"))?;
     // This can fail below the floor, where `mosixctl doctor` still visits its own test processes.
     let dispatch = sys::syscall_dispatch(first).ok().flatten();
@@ -341,7 +344,7 @@ fn take_over(pid: i32, first: i32, at: u64, threads: Vec<i32>, has_filter: bool,
     if dispatch.is_some() {
         sys::set_syscall_dispatch(first, SyscallDispatch::default()).map_err(os(pid, "suspending its dispatch of system calls"))?;
     }
-    Ok(Stopped { pid, threads, injector, mask, rseq, dispatch, frame })
+    Ok(Stopped { pid, threads, injector, mask, time_left, rseq, dispatch, frame })
 }
 
 /// `PTRACE_SEIZE`. Waits for a [`BRIEF_TRACER`].
@@ -419,6 +422,9 @@ pub(crate) fn pause(pid: i32, limit: Duration, meanwhile: impl FnOnce() + Send) 
 fn arrive(pid: i32, threads: Threads, limit: Duration, unblock: impl FnOnce()) -> Result<Stopped, VisitError> {
     // found before the stop: reading memory needs none
     let at = find_syscall(pid)?;
+    waits::watch(
+        || if threads == Threads::One { first_alive(pid).into_iter().collect() } else { procfs::threads(pid).unwrap_or_default() },
+    );
     stop(pid, at, threads, Instant::now() + limit, unblock).inspect_err(|_| repeat_in_stopped(pid))
 }
 
@@ -442,12 +448,17 @@ fn leave_after(mut stopped: Stopped, meanwhile: impl FnOnce()) -> Result<(), Vis
             sys::set_syscall_dispatch(first, dispatch)?;
         }
         sys::set_blocked(first, stopped.mask)?;
-        sys::set_registers(first, partial::continued(first, waits::repeated(stopped.injector.base)))
+        sys::set_registers(first, waits::continued(first, stopped.injector.base, None))
     };
-    let done = put_back().or_else(ignore_gone).map_err(os(pid, "restoring its state"));
+    let mut done = put_back();
     if let Some(frame) = stopped.frame.take().filter(|_| done.is_ok()) {
         frame.pop();
     }
+    // This writes to the place of the frame.
+    if done.is_ok() && stopped.time_left.is_some() {
+        done = sys::set_registers(first, waits::continued(first, stopped.injector.base, stopped.time_left));
+    }
+    let done = done.or_else(ignore_gone).map_err(os(pid, "restoring its state"));
     for info in stopped.injector.kept.drain(..) {
         // the kernel holds it until the thread runs again; if that is gone, so is the need
         let _ = sys::kill(pid, info.signo);

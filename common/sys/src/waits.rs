@@ -1,13 +1,22 @@
 //! System calls in which threads wait.
 //!
 //! A stop ends them, and most begin again by themselves. But some then fail with EINTR (signal(7) has the list), by which a program would learn that it was moved
-//! or looked at. So these are made again, too.
+//! or looked at. So these are made again, too, with the rest of their timeouts.
+
+mod call;
+mod dump;
+mod interrupted;
+pub(crate) mod rest;
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use libc::user_regs_struct;
 
+pub use self::call::{Call, TIMED_CALLS, Timeout};
+pub use self::dump::{Change, DumpedWaits};
+pub use self::rest::Library;
+use crate::guest_tracer::{self, Connection, Request};
 use crate::partial;
 use crate::sys::{self, Stop};
 use crate::tracee::{ALL_BLOCKED, ignore_gone, wait_stop};
@@ -92,10 +101,7 @@ pub fn remainder(call: i64, arguments: [u64; 4]) -> (u64, u64) {
 /// The signal mask that holds while this call of a thread waits. `None`: the thread's own.
 #[must_use]
 pub fn mask_of(tid: i32, call: i64, arguments: [u64; 6]) -> Option<u64> {
-    let word = |address: u64| {
-        let mut bytes = [0; 8];
-        (address != 0 && sys::read_memory(tid, address, &mut bytes).ok()? == bytes.len()).then(|| u64::from_ne_bytes(bytes))
-    };
+    let word = |address: u64| (address != 0).then(|| sys::read_words(tid, address)).flatten().map(|[word]| word);
     match call {
         libc::SYS_rt_sigsuspend => word(arguments[0]),
         libc::SYS_ppoll => word(arguments[3]),
@@ -136,23 +142,9 @@ pub fn interruptible(tid: i32, rewound: user_regs_struct, blocked: u64) -> user_
 /// # Errors
 /// The process is as it was, but for threads that were seen already.
 pub fn repeat_waits(pid: i32, limit: Duration) -> Result<(), VisitError> {
-    for_each_thread(pid, limit, repeat)
-}
-
-/// A dump ends restart_syscall(2) with EINTR. This gives such threads of a frozen process the number of their `original` call, which
-/// [`repeat_waits`] needs.
-///
-/// # Errors
-/// As [`repeat_waits`].
-pub fn name_restarted(pid: i32, limit: Duration, original: impl Fn(i32) -> Option<i64> + Sync) -> Result<(), VisitError> {
-    for_each_thread(pid, limit, |tid| {
-        let now = sys::registers(tid)?;
-        let is_ended = now.orig_rax == libc::SYS_restart_syscall as u64 && now.rax == EINTR;
-        original(tid).filter(|_| is_ended).map_or(Ok(()), |call| sys::set_registers(tid, user_regs_struct { orig_rax: call as u64, ..now }))
-    })
-}
-
-fn for_each_thread(pid: i32, limit: Duration, change: impl Fn(i32) -> io::Result<()> + Sync) -> Result<(), VisitError> {
+    if let Some((tracer, inner)) = guest_tracer::traces(pid).then(|| Connection::to_tracer_of(pid)).flatten() {
+        return tracer.ask(&Request::RepeatWaits(inner)).map(drop).map_err(os(pid, "asking its tracer"));
+    }
     let deadline = Instant::now() + limit;
     as_tracer(pid, || {
         let mut threads = Vec::new();
@@ -164,7 +156,7 @@ fn for_each_thread(pid: i32, limit: Duration, change: impl Fn(i32) -> io::Result
                     Stop::Signal(signal) => signal,
                     _ => 0,
                 };
-            change(tid).and_then(|()| sys::detach(tid, signal)).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
+            repeat(tid).and_then(|()| sys::detach(tid, signal)).or_else(ignore_gone).map_err(os(pid, "PTRACE_DETACH"))?;
         }
         Ok(())
     })
@@ -176,12 +168,37 @@ fn for_each_thread(pid: i32, limit: Duration, change: impl Fn(i32) -> io::Result
 /// From ptrace(2).
 pub fn repeat(tid: i32) -> io::Result<()> {
     let registers = sys::registers(tid)?;
-    let repeated = partial::continued(tid, repeated(registers));
-    if repeated.rax == registers.rax { Ok(()) } else { sys::set_registers(tid, repeated) }
+    let continued = continued(tid, registers, time_left(tid, &registers));
+    if continued.rax == registers.rax { Ok(()) } else { sys::set_registers(tid, continued) }
+}
+
+/// To be called before these threads are interrupted, so that [`time_left`] has an answer. If that fails, the kernel still continues most waits.
+pub(crate) fn watch(threads: impl FnOnce() -> Vec<i32>) {
+    if !interrupted::is_started() && threads().into_iter().filter_map(Call::read).any(|call| call.timeout().is_some()) {
+        let _ = interrupted::start();
+    }
+}
+
+/// The rest of the timeout of a wait that the present stop has ended. The thread must not have made a call for its tracer yet.
+pub(crate) fn time_left(tid: i32, now: &user_regs_struct) -> Option<Duration> {
+    has_ended_wait(now).then(|| interrupted::time_left(tid, &Call::of(now))).flatten()
+}
+
+/// Whether the present stop has ended a call with a relative timeout.
+pub(crate) fn has_ended_wait(now: &user_regs_struct) -> bool {
+    now.cs == CS_64 && [EINTR, ERESTART_RESTARTBLOCK].contains(&now.rax) && Call::of(now).timeout().is_some()
+}
+
+/// The registers with which a thread goes on as if it had not been stopped with these. `left` is its [`time_left`].
+pub(crate) fn continued(tid: i32, now: user_regs_struct, left: Option<Duration>) -> user_regs_struct {
+    match left.and_then(|left| Library::default().shorten(tid, Call::of(&now), left)) {
+        Some(call) => call.into_registers(user_regs_struct { rax: ERESTARTNOHAND, ..now }),
+        None => partial::continued(tid, repeated(now)),
+    }
 }
 
 /// Registers with which a thread that was stopped with these makes its call again, if it is such a one.
-pub(crate) fn repeated(now: user_regs_struct) -> user_regs_struct {
+fn repeated(now: user_regs_struct) -> user_regs_struct {
     let was_ended = now.rax == EINTR && i64::try_from(now.orig_rax).is_ok_and(can_be_repeated);
     // The kernel would have it go on by restart_syscall(2), which a dump breaks. Without a time limit it can as well begin again.
     let is_endless = now.rax == ERESTART_RESTARTBLOCK && now.orig_rax == libc::SYS_poll as u64 && (now.rdx as i32) < 0;

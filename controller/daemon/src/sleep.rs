@@ -9,6 +9,8 @@ use anyhow::{Context, Result, ensure};
 use mosix_config::Config;
 use mosix_protocol::peer::Lease;
 use mosix_sys::cgroup::Cgroup;
+use mosix_sys::guest_tracer;
+use mosix_sys::waits::repeat_waits;
 use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::shims::Shims;
@@ -47,6 +49,11 @@ impl Sleep {
         let (own, freeze) = (self.clone(), self.freezes.get());
         spawn_local(async move {
             let _ = tokio::time::timeout(own.patience, own.shims.confirm_guests()).await;
+            let frozen = guests.clone();
+            // The freezer has ended calls such as epoll_wait(2). Without a tracer, they fail as after a sleep of their home.
+            let repeat = |pid| drop(repeat_waits(pid, FREEZE_TIMEOUT));
+            let _ =
+                spawn_blocking(move || frozen.all_processes().into_iter().filter(|pid| guest_tracer::traces(*pid)).for_each(repeat)).await;
             if own.freezes.get() == freeze
                 && let Err(error) = guests.thaw()
             {

@@ -1,6 +1,6 @@
 //! What can go wrong while measuring.
 
-use crate::btf::BtfError;
+use mosix_sys::btf::BtfError;
 use std::io;
 use thiserror::Error;
 

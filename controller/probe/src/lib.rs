@@ -24,7 +24,6 @@
 //! # Ok::<(), mosix_probe::ProbeError>(())
 //! ```
 
-pub mod btf;
 mod collector;
 mod delta;
 mod error;

@@ -206,8 +206,8 @@ impl Group {
         (state.examined, state.owners, state.without_room) = (examined, owners, survey.without_room());
     }
 
-    /// Makes the examined processes map memory for their [patches](crate::patch), where necessary. Returns those that were stopped for that.
-    pub fn make_room(&self, processes: &[i32]) -> Vec<i32> {
+    /// Makes the examined processes map memory for their [patches](crate::patch), where necessary.
+    pub fn make_room(&self, processes: &[i32]) {
         let wanted = self.lock().without_room.clone();
         for (pid, address) in &wanted {
             // `lacks_room` reports a failure.
@@ -216,11 +216,9 @@ impl Group {
         let owners = self.lock().owners.clone();
         let results: Vec<_> = owners.iter().flat_map(|owner| owner.make_room()).collect();
         self.lock().without_own_room = results.iter().filter(|(_, result)| result.is_err()).map(|(pid, _)| *pid).collect();
-        let stopped: Vec<i32> = wanted.into_iter().map(|(pid, _)| pid).chain(results.into_iter().map(|(pid, _)| pid)).collect();
-        if !stopped.is_empty() {
+        if !wanted.is_empty() || !results.is_empty() {
             self.examine(processes);
         }
-        stopped
     }
 
     /// Takes the [resource usage](crate::resource_usage) on earlier nodes of all processes but the `survivors`.

@@ -1,6 +1,6 @@
 //! What a process has that the kernel tells only to itself, and that CRIU loses: it is asked during a short [visit](mosix_sys::visit).
 //!
-//! A visit restarts some timeouts. So the eligibility check asks only processes with a sign of such state: `no_new_privs`, a seccomp filter, a user
+//! A visit restarts the timeouts of sockets. So the eligibility check asks only processes with a sign of such state: `no_new_privs`, a seccomp filter, a user
 //! with keys, or Wine. Root can set Landlock rules without any sign, so the others are asked just before their dump, which stops them anyway.
 
 use std::collections::BTreeMap;

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use mosix_sys::cgroup::Cgroup;
 use mosix_sys::modes;
-use mosix_sys::waits::repeat_waits;
+use mosix_sys::waits::{DumpedWaits, repeat_waits};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
+use crate::images::calls::change_waits;
 use crate::images::partial::PartialCalls;
 use crate::swrk::{CriuError, Reply, Stage};
 use crate::{Criu, DumpOptions, DumpRequest};
@@ -257,24 +258,24 @@ pub fn dump_and_hold(
     beside: &mut dyn FnMut(Moment) -> Result<(), String>,
 ) -> Result<Held, CriuError> {
     let (mut since, mut is_held) = (Instant::now(), false);
-    let (mut partial, mut restarts) = (PartialCalls::default(), crate::images::restarts::Restarts::among(&freezer.members()));
+    let (mut partial, mut waits) = (PartialCalls::default(), DumpedWaits::default());
     let result = criu.dump(request, options, deadline, &mut |stage| {
         let done = match stage {
-            Stage::PreDump => beside(Moment::Before).map(|()| {
+            Stage::PreDump => beside(Moment::Before).and_then(|()| {
                 let members = freezer.members();
-                restarts.extend(&members);
-                for pid in members {
+                for &pid in &members {
                     let _ = mosix_sys::visit::lasting_tracer(pid);
                     // CRIU knows no other stops than those by SIGSTOP and SIGTSTP. What cannot be helped it will refuse.
                     if is_stopped(pid) {
                         let _ = mosix_sys::forget_terminal_stop(pid, deadline);
                     }
                 }
+                DumpedWaits::before_stop(&members).map(|found| waits = found).map_err(|error| error.to_string())
             }),
             Stage::QueryExtFiles => {
                 since = Instant::now();
                 let enter = |dir: &PathBuf| freezer.members().into_iter().try_for_each(|pid| enter_or_gone(dir, pid));
-                let entered = dump_cgroups.iter().try_for_each(enter);
+                let entered = waits.at_stop(&freezer.members()).and_then(|()| dump_cgroups.iter().try_for_each(enter));
                 partial = PartialCalls::prepare(&freezer.members());
                 let agreed = entered.map_err(|error| error.to_string()).and_then(|()| beside(Moment::Stopped));
                 // The thaw repairs the calls that the stop has ended.
@@ -282,7 +283,8 @@ pub fn dump_and_hold(
             }
             Stage::PostDump => {
                 let frozen = freezer.freeze().map_err(|error| error.to_string());
-                let complete = frozen.and_then(|()| partial.update_images(request.images_dir).map_err(|error| error.to_string()));
+                let update = || partial.update_images(request.images_dir).and_then(|()| change_waits(request.images_dir, &waits.changes()));
+                let complete = frozen.and_then(|()| update().map_err(|error| error.to_string()));
                 let held = complete.and_then(|()| beside(Moment::Held { since }));
                 is_held = held.is_ok();
                 held
@@ -300,7 +302,7 @@ pub fn dump_and_hold(
         }
     });
     if freezer.cgroup.is_freezing().unwrap_or(false) {
-        restarts.repair(&freezer.members());
+        waits.change_originals();
     }
     match result {
         Ok(()) => Ok(Held { since }),

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use libc::user_regs_struct;
 use mosix_sys::tracee::SYSCALL;
+use mosix_sys::waits::Library;
 use mosix_sys::{sys, waits as kernel_waits};
 use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
-use crate::waits::{Timeout, milliseconds};
 use crate::{Call, Restart};
 
 pub(crate) const EINTR: i64 = -(libc::EINTR as i64);
@@ -31,18 +31,19 @@ pub(crate) struct Position {
     pub(crate) orig_rax: u64,
     pub(crate) rcx: u64,
     pub(crate) r11: u64,
+    rsp: u64,
     arguments: [u64; 6],
 }
 
 impl Position {
     pub(crate) fn of(registers: &user_regs_struct) -> Self {
-        let user_regs_struct { rip, rax, orig_rax, rcx, r11, .. } = *registers;
-        Self { rip, rax, orig_rax, rcx, r11, arguments: call_in(registers).arguments }
+        let user_regs_struct { rip, rax, orig_rax, rcx, r11, rsp, .. } = *registers;
+        Self { rip, rax, orig_rax, rcx, r11, rsp, arguments: Call::of(registers).arguments }
     }
 
     pub(crate) fn apply(self, tid: i32) -> io::Result<()> {
-        let Self { rip, rax, orig_rax, rcx, r11, arguments: [rdi, rsi, rdx, r10, r8, r9] } = self;
-        sys::set_registers(tid, user_regs_struct { rip, rax, orig_rax, rcx, r11, rdi, rsi, rdx, r10, r8, r9, ..sys::registers(tid)? })
+        let Self { rip, rax, orig_rax, rcx, r11, rsp, arguments: [rdi, rsi, rdx, r10, r8, r9] } = self;
+        sys::set_registers(tid, user_regs_struct { rip, rax, orig_rax, rcx, r11, rsp, rdi, rsi, rdx, r10, r8, r9, ..sys::registers(tid)? })
     }
 }
 
@@ -84,9 +85,17 @@ impl Calls {
         self.interrupted.map(|it| it.position.orig_rax.cast_signed())
     }
 
-    /// The rest of that call's timeout.
-    pub(crate) fn time_left(&self) -> Option<Duration> {
-        Some(self.interrupted.and(self.wait)?.deadline.saturating_sub(now().ok()?))
+    /// Whether that call has a relative timeout.
+    pub(crate) fn is_in_timed_wait(&self) -> bool {
+        self.interrupted.and(self.wait).is_some()
+    }
+
+    /// Puts the rest of that call's timeout into its arguments, for a copy that gets no tracer.
+    pub(crate) fn shorten(&mut self, tid: i32, library: &mut Library) -> io::Result<()> {
+        let (Some(interrupted), Some(wait)) = (&mut self.interrupted, &mut self.wait) else { return Ok(()) };
+        let Some(call) = library.shorten(tid, wait.call, wait.deadline.saturating_sub(now()?)) else { return Ok(()) };
+        (wait.call, interrupted.position) = (call, Position::of(&call.into_registers(sys::registers(tid)?)));
+        interrupted.position.apply(tid)
     }
 
     /// The thread's own mask, if it blocks more until it makes that call.
@@ -102,7 +111,7 @@ impl Calls {
     /// At the filter's stop.
     pub(crate) fn note(&mut self, tid: i32, call: Call) -> io::Result<()> {
         if self.replaced.is_none() {
-            self.wait = begin(tid, call, None)?;
+            self.wait = begin(call, call.whole_timeout(tid))?;
         }
         Ok(())
     }
@@ -117,7 +126,8 @@ impl Calls {
         }
         // `hide_stop` blocks what the call blocks.
         let interrupted = kernel_waits::interruptible(tid, rewound, u64::MAX);
-        self.wait = begin(tid, call_in(&interrupted), None)?;
+        let call = Call::of(&interrupted);
+        self.wait = begin(call, call.whole_timeout(tid))?;
         sys::set_registers(tid, interrupted)
     }
 
@@ -128,21 +138,21 @@ impl Calls {
             return interrupted.position.apply(tid);
         }
         let mut registers = sys::registers(tid)?;
-        let (mut call, result) = (call_in(&registers), registers.rax.cast_signed());
+        let (mut call, result) = (Call::of(&registers), registers.rax.cast_signed());
         if call.number < 0 || !(result == EINTR || is_restart(result)) || !follows_syscall(tid, &registers) {
             return kernel_waits::repeat(tid);
         }
         if call.number == libc::SYS_restart_syscall {
             let noted = self.wait.map(|wait| wait.call).filter(|noted| Call { number: noted.number, ..call } == *noted);
             // Without the number, the kernel still continues the call as long as nobody dumps the thread.
-            let Some(number) = noted.map(|noted| noted.number).or(call.unnoted_original()) else { return Ok(()) };
+            let Some(number) = noted.map(|noted| noted.number).or(unnoted_original(&call)) else { return Ok(()) };
             call.number = number;
         }
         if result == EINTR && !kernel_waits::can_be_repeated(call.number) {
             return Ok(());
         }
         if self.wait.is_none_or(|wait| wait.call != call) {
-            self.wait = begin(tid, call, call.remainder())?;
+            self.wait = begin(call, call.whole_timeout(tid).map(|whole| call.remainder(tid).unwrap_or(whole)))?;
         }
         if [EINTR, ERESTART_RESTARTBLOCK].contains(&result) {
             (registers.orig_rax, registers.rax) = (call.number.cast_unsigned(), (Restart::IfUnhandled as i64).cast_unsigned());
@@ -171,46 +181,33 @@ impl Calls {
         };
         interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))?;
         let Some((wait, timeout)) = self.wait.and_then(|wait| Some((wait, wait.call.timeout()?))) else { return Ok(false) };
-        let left = wait.deadline.saturating_sub(now()?);
-        let (index, value) = match timeout {
-            Timeout::Milliseconds(index) => (index, milliseconds(left)),
-            // The program's own may be in use for other calls.
-            Timeout::Timespec(index) => {
-                let address = sys::registers(tid)?.rsp.wrapping_sub(SCRATCH_BYTES);
-                let timespec = [left.as_secs(), left.subsec_nanos().into()].map(u64::to_ne_bytes);
-                if sys::write_memory(tid, address, timespec.as_flattened()).is_err() {
-                    // Its stack is full, so it waits longer.
-                    return Ok(false);
-                }
-                (index, address)
-            }
-        };
+        // The program's own `timespec` may be in use for other calls. If its stack is full, it waits longer.
+        let (left, place) = (wait.deadline.saturating_sub(now()?), wait.call.stack.wrapping_sub(SCRATCH_BYTES));
+        let Some((index, value)) = timeout.encode(left, tid, place) else { return Ok(false) };
         self.replaced = Some((index, wait.call.arguments[index]));
         set_argument(tid, index, value).map(|()| false)
     }
 }
 
-/// The wait that a call begins now, for its timeout or else for the time at `remainder`. `None` if it has no valid timeout.
-fn begin(tid: i32, call: Call, remainder: Option<u64>) -> io::Result<Option<Wait>> {
-    let timespec = |address| {
-        let [seconds, nanoseconds] = read_words(tid, address)?;
-        Some(Duration::new(seconds, u32::try_from(nanoseconds).ok().filter(|part| *part < 1_000_000_000)?))
-    };
-    let length = call.timeout().and_then(|timeout| match timeout {
-        Timeout::Milliseconds(index) => Some(Duration::from_millis((call.arguments[index] as u32).into())),
-        Timeout::Timespec(index) => timespec(remainder.unwrap_or(call.arguments[index])),
-    });
+/// The wait that a call begins now. `None` if it has no timeout.
+fn begin(call: Call, length: Option<Duration>) -> io::Result<Option<Wait>> {
     let Some(length) = length else { return Ok(None) };
     Ok(now()?.checked_add(length).map(|deadline| Wait { call, deadline }))
 }
 
-fn now() -> io::Result<Duration> {
-    Ok(ClockId::CLOCK_MONOTONIC.now()?.into())
+/// The call that restart_syscall(2) continues, if it has no relative timeout and so was not noted. Its arguments are still in place.
+fn unnoted_original(call: &Call) -> Option<i64> {
+    let [_, second, third, fourth, ..] = call.arguments;
+    let is_futex = second as i32 & libc::FUTEX_CMD_MASK == libc::FUTEX_WAIT_BITSET && fourth != 0;
+    match (is_futex, (third as i32) < 0) {
+        (true, false) => Some(libc::SYS_futex),
+        (false, true) => Some(libc::SYS_poll),
+        _ => None,
+    }
 }
 
-pub(crate) fn call_in(registers: &user_regs_struct) -> Call {
-    let user_regs_struct { orig_rax, rdi, rsi, rdx, r10, r8, r9, rip, .. } = *registers;
-    Call { number: orig_rax.cast_signed(), arguments: [rdi, rsi, rdx, r10, r8, r9], address: rip }
+fn now() -> io::Result<Duration> {
+    Ok(ClockId::CLOCK_MONOTONIC.now()?.into())
 }
 
 fn set_argument(tid: i32, index: usize, value: u64) -> io::Result<()> {
@@ -223,10 +220,4 @@ fn set_argument(tid: i32, index: usize, value: u64) -> io::Result<()> {
 pub(crate) fn follows_syscall(tid: i32, registers: &user_regs_struct) -> bool {
     let mut bytes = [0; SYSCALL.len()];
     sys::read_memory(tid, registers.rip.wrapping_sub(SYSCALL.len() as u64), &mut bytes).is_ok() && bytes == SYSCALL
-}
-
-pub(crate) fn read_words<const COUNT: usize>(tid: i32, address: u64) -> Option<[u64; COUNT]> {
-    let mut words = [[0; 8]; COUNT];
-    let length = sys::read_memory(tid, address, words.as_flattened_mut()).ok()?;
-    (length == 8 * COUNT).then(|| words.map(u64::from_ne_bytes))
 }

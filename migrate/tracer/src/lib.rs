@@ -18,7 +18,6 @@
 //! | `tracer` | all threads: births, exits, and holding them |
 //! | `thread` | the stops of one thread |
 //! | `calls` | how a thread repeats a call |
-//! | `waits` | the timeouts among the arguments of calls |
 //! | `park` | the state that travels beside the images |
 //! | `undo` | takes back a fork |
 //! | `requests` | the socket for other processes |
@@ -29,24 +28,12 @@ mod requests;
 mod thread;
 mod tracer;
 mod undo;
-mod waits;
 
 use mosix_sys::sys::{End, SigInfo};
+pub use mosix_sys::waits::Call;
 pub use park::{Parked, Resumption};
 pub use requests::Requests;
 pub use tracer::{HoldId, Tracer};
-pub use waits::TIMED_CALLS;
-
-/// A system call, as its thread has made it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Call {
-    /// Its number.
-    pub number: i64,
-    /// All six registers.
-    pub arguments: [u64; 6],
-    /// The address behind its instruction.
-    pub address: u64,
-}
 
 /// What a thread has done. It waits for an [`Answer`], unless it has ended.
 #[derive(Debug, Clone, Copy)]

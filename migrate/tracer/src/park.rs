@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use libc::user_regs_struct;
+use mosix_sys::sys::read_words;
 use mosix_sys::tracee::{ALL_BLOCKED, SYSCALL, find_syscall};
 use mosix_sys::visit::CS_64;
 use mosix_sys::{seccomp, sys};
 use serde::{Deserialize, Serialize};
 
-use crate::calls::{Calls, Position, follows_syscall, is_restart, read_words};
+use crate::calls::{Calls, Position, follows_syscall, is_restart};
 
 /// Offset of `rseq_cs` in `struct rseq`.
 const RSEQ_CS: u64 = 8;
@@ -31,8 +31,6 @@ pub struct Resumption {
     pub blocked: u64,
     /// The call before `rip` is to be made again.
     pub repeats: bool,
-    /// The rest of that call's timeout.
-    pub left: Option<Duration>,
 }
 
 impl Parked {
@@ -54,7 +52,7 @@ impl Parked {
         self.0.iter().map(|(tid, Saved { position, mask, calls, .. })| {
             let Position { rip, rax, orig_rax, rcx, r11, .. } = *position;
             let (blocked, repeats) = (calls.own_mask().unwrap_or(*mask), orig_rax.cast_signed() >= 0 && is_restart(rax.cast_signed()));
-            (*tid, Resumption { rip, registers: [rax, orig_rax, rcx, r11], blocked, repeats, left: calls.time_left() })
+            (*tid, Resumption { rip, registers: [rax, orig_rax, rcx, r11], blocked, repeats })
         })
     }
 }

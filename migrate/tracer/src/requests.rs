@@ -104,6 +104,7 @@ impl Requests {
             }
             Request::TakeBack(processes) => self.end_dumps(&processes, tracer).into_iter().try_for_each(|id| tracer.release(id))?,
             Request::Forget(processes) => self.end_dumps(&processes, tracer).into_iter().try_for_each(|id| tracer.abandon(id))?,
+            Request::RepeatWaits(pid) => tracer.repeat_waits(pid)?,
             Request::Catch(tid, catch) => return tracer.catch(tid, catch),
             Request::Fail(tid, errno) => tracer.fail(tid, errno)?,
             Request::IsStopped(pid) => return Ok(tracer.is_stopped(pid)),
@@ -128,7 +129,8 @@ impl Requests {
                 continue;
             };
             client.waits = false;
-            client.reply(tracer.park(id).map(|()| true));
+            let shortened = if self.dumps.contains_key(&id) { tracer.shorten_waits(id) } else { Ok(()) };
+            client.reply(shortened.and_then(|()| tracer.park(id)).map(|()| true));
         }
         for client in self.clients.iter_mut().filter(|client| client.waits) {
             if let Some(id) = client.loan.take_if(|id| tracer.is_hopeless(*id)) {

@@ -7,9 +7,9 @@ use mosix_sys::guest_tracer::{Catch, NOTE_DEADLINE};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, Stop};
 
-use crate::calls::{Calls, EINTR, call_in, is_restart};
+use crate::calls::{Calls, EINTR, is_restart};
 use crate::park::Saved;
-use crate::{Answer, Event, Restart};
+use crate::{Answer, Call, Event, Restart};
 
 const OPENING_CALLS: [i64; 4] = [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat];
 
@@ -201,7 +201,7 @@ impl Thread {
                 self.hold_or_resume(tid)?;
             }
             Stop::Event { event: libc::PTRACE_EVENT_SECCOMP, .. } => {
-                let (call, data) = (call_in(&sys::registers(tid)?), sys::event_message(tid)? as u16);
+                let (call, data) = (Call::of(&sys::registers(tid)?), sys::event_message(tid)? as u16);
                 self.calls.note(tid, call)?;
                 match data {
                     NOTE_DEADLINE => self.resume(tid, 0)?,

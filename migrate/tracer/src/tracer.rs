@@ -8,6 +8,7 @@ use mosix_sys::guest_tracer::{Catch, Scope};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, Stop};
 use mosix_sys::tracee::ignore_gone;
+use mosix_sys::waits::Library;
 
 use crate::park::{Parked, Places, Saved};
 use crate::thread::{Ending, Question, State, Thread, is_caught, status};
@@ -218,6 +219,22 @@ impl Tracer {
         self.holds.get(&id).is_some_and(|hold| hold.threads.contains(&tid))
     }
 
+    /// Before the threads of a granted hold are dumped: their images get the rest of each timeout.
+    pub fn shorten_waits(&mut self, id: HoldId) -> io::Result<()> {
+        let is_waiting = |(_, thread): &(i32, &Thread)| thread.state == State::Held && thread.calls.is_in_timed_wait();
+        let mut libraries = BTreeMap::<_, Library>::new();
+        for tid in self.members(id).filter(is_waiting).map(|(tid, _)| tid).collect::<Vec<_>>() {
+            let Some(thread) = self.threads.get_mut(&tid) else { continue };
+            thread.calls.shorten(tid, libraries.entry(process_of(tid)).or_default()).or_else(|error| unless_killed(tid, error))?;
+        }
+        Ok(())
+    }
+
+    /// Makes each thread of a process pass a stop, at which it repeats a call that has been ended without one.
+    pub fn repeat_waits(&mut self, pid: i32) -> io::Result<()> {
+        procfs::threads(pid).unwrap_or_default().into_iter().try_for_each(|tid| self.update(tid, |thread| thread.owes_stop = true))
+    }
+
     /// Parks the threads of a granted hold, and detaches from them. If one of them cannot be parked, all stay held.
     pub fn park(&mut self, id: HoldId) -> io::Result<()> {
         let (mut all, mut places) = (Vec::new(), Places::default());
@@ -359,7 +376,7 @@ impl Tracer {
         let ignores =
             |parent: &i32| status(*parent).is_ok_and(|it| procfs::number(&it, "Threads") > Some(1) && !is_caught(&it, libc::SIGCHLD));
         let Some(parent) = parent.filter(|parent| self.threads.contains_key(parent)).filter(ignores) else { return Ok(()) };
-        procfs::threads(parent).unwrap_or_default().into_iter().try_for_each(|tid| self.update(tid, |thread| thread.owes_stop = true))
+        self.repeat_waits(parent)
     }
 }
 

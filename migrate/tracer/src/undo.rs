@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use libc::user_regs_struct;
 use mosix_sys::procfs::{self, Stat};
-use mosix_sys::sys::{self, Stop};
+use mosix_sys::sys::{self, Stop, read_words};
 use mosix_sys::tracee::{self, ALL_BLOCKED, Injector, SYSCALL};
 
-use crate::calls::{follows_syscall, read_words};
+use crate::calls::follows_syscall;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_micros(50);

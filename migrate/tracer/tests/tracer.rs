@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use mosix_sys::guest_tracer::{NOTE_DEADLINE, Scope};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, End};
-use mosix_tracer::{Answer, Event, Parked, TIMED_CALLS, Tracer};
+use mosix_sys::waits::TIMED_CALLS;
+use mosix_tracer::{Answer, Event, Parked, Tracer};
 use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(100);

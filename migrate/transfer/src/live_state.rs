@@ -1,25 +1,16 @@
 //! What must be done and read before a dump, while the processes still run.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use mosix_attributes::amx;
 use mosix_attributes::carried::Group;
 use mosix_attributes::oom::{self, OwnScores};
-use mosix_criu::images::restarts::Restarts;
 use mosix_eligibility::eligible::restraints;
 use mosix_stub::stub_image::is_stub;
 
 use crate::cpu_limit::CpuLimited;
 use crate::remote_flush;
-
-/// Longest time for a queried process to return to its wait.
-const WAIT_AGAIN: Duration = Duration::from_millis(100);
-
-fn is_running(pid: &i32) -> bool {
-    mosix_sys::procfs::status(*pid).is_ok_and(|status| status.state == 'R')
-}
 
 /// Flushes written files while the process still runs, which leaves little of this for the blackout.
 ///
@@ -30,23 +21,14 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     prepare_partial_calls(pids);
     remote_flush::flush(pids)?;
     attributes.examine(pids);
-    let mut live_state =
-        LiveState { limited: CpuLimited::among(pids)?, restarts: Restarts::among(pids), oom_scores: attributes.oom_scores() };
-    // Must follow `Restarts::among`: a queried process briefly leaves the system call in which it waits.
-    let mut woken: Vec<i32> = pids.iter().copied().filter(|pid| !is_running(pid)).collect();
+    let live_state = LiveState { limited: CpuLimited::among(pids)?, oom_scores: attributes.oom_scores() };
     let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
-    let (inside, enlarged) = (attributes.ask(&programs), attributes.make_room(pids));
+    let inside = attributes.ask(&programs);
+    attributes.make_room(pids);
     let may_use_amx = |pid: &i32| attributes.may_use_amx(*pid) && !is_stub(*pid);
     if let Some(why) = amx::reason_to_stay(pids.iter().copied().filter(may_use_amx)) {
         bail!("{why}");
     }
-    woken.retain(|pid| inside.contains_key(pid) || enlarged.contains(pid) || may_use_amx(pid));
-    // It then continues a timed wait by restart_syscall(2).
-    let asked = Instant::now();
-    while woken.iter().any(is_running) && asked.elapsed() < WAIT_AGAIN {
-        std::thread::sleep(Duration::from_micros(200));
-    }
-    live_state.restarts.extend(&woken);
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }
@@ -54,8 +36,8 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     Ok(live_state)
 }
 
-/// Gives the processes room for the code that completes system calls which the stop shortens.
-pub(crate) fn prepare_partial_calls(pids: &[i32]) {
+/// Gives the processes room for the code that continues the system calls which the stop ends.
+fn prepare_partial_calls(pids: &[i32]) {
     for pid in pids.iter().filter(|pid| !is_stub(**pid)) {
         // A process that cannot be visited has ended, or cannot be dumped either.
         if let Err(error) = mosix_sys::partial::make_room(*pid) {
@@ -68,7 +50,6 @@ pub(crate) fn prepare_partial_calls(pids: &[i32]) {
 #[derive(Default)]
 pub(crate) struct LiveState {
     limited: CpuLimited,
-    restarts: Restarts,
     oom_scores: OwnScores,
 }
 
@@ -79,6 +60,6 @@ impl LiveState {
         if !self.oom_scores.is_empty() {
             mosix_criu::images::oom::give_back(dir, oom::FIRST, |pid| self.oom_scores.of(pid))?;
         }
-        self.restarts.store(dir).context("cannot store the interrupted system calls")
+        Ok(())
     }
 }

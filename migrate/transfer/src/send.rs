@@ -32,7 +32,7 @@ use super::descriptors::RaisedLimits;
 use super::dump_inputs::{DumpInputs, check_mappings_of};
 use super::far::{Far, Frozen};
 use super::haste::Haste;
-use super::live_state::{LiveState, inspect_running, prepare_partial_calls};
+use super::live_state::{LiveState, inspect_running};
 use super::postcopy::{Supplier, deferred};
 use super::rounds::Copying;
 use super::{Form, Precopy, files, follow, remote_flush, saved_registers};
@@ -184,8 +184,6 @@ pub fn send(
         parcel.pages = parcel.pages.map(|pages| Pages { supplier: None, share: 1.0, ..pages });
     }
     let pids = with_orphans(parcel.pid)?;
-    // Early, so that a thread is back in its wait when `Restarts::among` looks.
-    prepare_partial_calls(&pids);
     let raised_limits = RaisedLimits::make(&pids, &parcel.attributes)?;
     let result = send_prepared(parcel, far, &raised_limits, dumper, check, announce);
     raised_limits.restore(result.is_err());

@@ -22,17 +22,16 @@ pub(super) fn is_at(tid: i32, address: u64) -> bool {
     address % PAGE_BYTES == OFFSET && read_memory(tid, address, &mut found).is_ok() && found == CODE
 }
 
-/// Whether [`install`] will find a place, or the process has no memory any more.
+/// Whether this code and that for waits will find a place, or the process has no memory any more.
 pub(super) fn has_room(tid: i32) -> bool {
-    let segments = Segments::of(tid);
-    segments.is_none_or(|segments| segments.padding().is_some_and(|address| is_usable(tid, address))) || is_at(tid, OWN_PAGE + OFFSET)
+    room_before_code(tid, crate::waits::rest::DISTANCE_BYTES, true).is_some() || Segments::of(tid).is_none()
 }
 
 /// Writes the code unless it is there, and returns its address.
 pub(super) fn install(tid: i32) -> Option<u64> {
     let padding = Segments::of(tid)?.padding();
     let known = [padding, Some(OWN_PAGE + OFFSET)].into_iter().flatten().find(|address| is_at(tid, *address));
-    known.or_else(|| padding.filter(|address| is_usable(tid, *address) && write(tid, *address)))
+    known.or_else(|| padding.filter(|address| is_usable(tid, *address) && write(tid, *address, &CODE)))
 }
 
 /// The addresses at which `bytes` of other code can lie directly before this one.
@@ -56,18 +55,18 @@ pub(crate) fn map_page(injector: &mut Injector) -> Result<(), Failure> {
     let protection = (libc::PROT_READ | libc::PROT_EXEC) as u64;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
     let mapped = injector.call(libc::SYS_mmap, &[OWN_PAGE, PAGE_BYTES, protection, flags, u64::MAX, 0])?;
-    if mapped.is_ok() && !write(injector.pid, OWN_PAGE + OFFSET) {
+    if mapped.is_ok() && !write(injector.pid, OWN_PAGE + OFFSET, &CODE) {
         // An empty page is of no use; if it stays, it does no harm.
         let _ = injector.call(libc::SYS_munmap, &[OWN_PAGE, PAGE_BYTES])?;
     }
     Ok(())
 }
 
-fn write(tid: i32, address: u64) -> bool {
+pub(crate) fn write(tid: i32, address: u64, code: &[u8]) -> bool {
     File::options()
         .write(true)
         .open(format!("/proc/{tid}/mem"))
-        .and_then(|memory| crate::code_writer::write(tid, &memory, &[(address, &CODE)]))
+        .and_then(|memory| crate::code_writer::write(tid, &memory, &[(address, code)]))
         .is_ok()
 }
 

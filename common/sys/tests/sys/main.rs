@@ -6,4 +6,5 @@ mod change_order;
 mod hold;
 mod killed_tracer;
 mod partial;
+mod timeouts;
 mod visit;

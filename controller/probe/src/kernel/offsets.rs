@@ -1,13 +1,10 @@
 //! Looks up where this kernel keeps the fields that the BPF programs read.
 
-use crate::{
-    ProbeError,
-    btf::{Btf, BtfError},
-};
+use crate::ProbeError;
 use mosix_ebpf::{ABSENT, Field, Offsets, What};
+pub(super) use mosix_sys::btf::VMLINUX;
+use mosix_sys::btf::{Btf, BtfError};
 use std::fs;
-
-pub(super) const VMLINUX: &str = "/sys/kernel/btf/vmlinux";
 
 /// Looks up all fields. The type information is read and given back in here.
 pub(super) fn find_offsets() -> Result<Offsets, ProbeError> {

@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, Instant};
 
-use mosix_criu::images::restarts::restarted_call;
+use mosix_sys::procfs;
+use mosix_sys::waits::Call;
 
 use super::pty;
 
@@ -47,32 +48,22 @@ impl Watch {
 /// How many bytes some thread of the processes `pids` waits for on the terminal with this device number, if one does.
 pub(crate) fn wanted(pids: &[i32], terminal: u64) -> Option<u32> {
     pids.iter().find_map(|pid| {
-        let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
-        tasks.flatten().find_map(|task| {
-            let mut call = fs::read_to_string(task.path().join("syscall")).ok()?;
-            // After a stop, a poll(2) with a timeout continues under another number, with the same arguments.
-            if let Some(number) = restarted_call(&call, || fs::read_to_string(task.path().join("wchan")).ok()) {
-                call = format!("{number} {}", call.split_once(' ')?.1);
-            }
+        let mut calls = procfs::threads(*pid).ok()?.into_iter().filter_map(Call::read_original);
+        calls.find_map(|call| {
             waits_for(&call, |fd| device_of(*pid, fd) == Some(terminal), |number, arguments| polled(*pid, number, arguments))
         })
     })
 }
 
-/// Reads one line of /proc/PID/task/TID/syscall: number and arguments in hexadecimal, or `running`. `polled` tells the descriptors of which a call like poll(2), with
-/// these first two arguments, waits for input; `None`: nobody knows.
-fn waits_for(line: &str, is_it: impl Fn(i32) -> bool, polled: impl Fn(i64, [u64; 2]) -> Option<Vec<i32>>) -> Option<u32> {
-    let mut fields = line.split_ascii_whitespace();
-    let number: i64 = fields.next()?.parse().ok()?;
-    let mut argument = || fields.next().and_then(|field| u64::from_str_radix(field.trim_start_matches("0x"), 16).ok());
+/// The number of bytes that a call wants from a descriptor for which `is_it` is true. `polled` returns the descriptors of which a call like poll(2), with
+/// these first two arguments, waits for input; `None` if they are unknown.
+fn waits_for(call: &Call, is_it: impl Fn(i32) -> bool, polled: impl Fn(i64, [u64; 2]) -> Option<Vec<i32>>) -> Option<u32> {
+    let (number, [first, second, count, ..]) = (call.number, call.arguments);
     match number {
-        libc::SYS_read => {
-            let (fd, _, count) = (argument()?, argument()?, argument()?);
-            is_it(fd as i32).then(|| u32::try_from(count).unwrap_or(u32::MAX).clamp(1, mosix_protocol::agent::CHUNK_BYTES as u32))
-        }
-        libc::SYS_readv | libc::SYS_splice => is_it(argument()? as i32).then_some(UNKNOWN_AMOUNT),
+        libc::SYS_read => is_it(first as i32).then(|| count.clamp(1, mosix_protocol::agent::CHUNK_BYTES as u64) as u32),
+        libc::SYS_readv | libc::SYS_splice => is_it(first as i32).then_some(UNKNOWN_AMOUNT),
         libc::SYS_poll | libc::SYS_ppoll | libc::SYS_select | libc::SYS_pselect6 | libc::SYS_epoll_wait | libc::SYS_epoll_pwait => {
-            let polled = polled(number, [argument()?, argument()?]);
+            let polled = polled(number, [first, second]);
             polled.is_none_or(|fds| fds.into_iter().any(is_it)).then_some(UNKNOWN_AMOUNT)
         }
         _ => None,
@@ -134,24 +125,21 @@ fn device_of(pid: i32, fd: i32) -> Option<u64> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_read_tells_how_much_it_wants() {
-        assert_eq!(waits_for("0 0x3 0x7ffd 0x1000 0x0 0x0 0x0 0x7ffd 0x7f00", |fd| fd == 3, |_, _| None), Some(4096));
-        assert_eq!(waits_for("0 0x4 0x7ffd 0x1000 0x0 0x0 0x0 0x7ffd 0x7f00", |fd| fd == 3, |_, _| None), None);
+    fn call(number: i64, first: u64, second: u64) -> Call {
+        Call { number, arguments: [first, second, 4096, 0, 0, 0], stack: 0, address: 0 }
     }
 
     #[test]
-    fn running_and_other_calls_do_not_wait_for_input() {
-        assert_eq!(waits_for("running", |_| true, |_, _| None), None);
-        assert_eq!(waits_for("35 0x3 0x0 0x0 0x0 0x0 0x0 0x0 0x0", |_| true, |_, _| None), None);
-        assert_eq!(waits_for("", |_| true, |_, _| None), None);
+    fn only_a_read_of_the_terminal_wants_its_count() {
+        let amount = |(number, fd)| waits_for(&call(number, fd, 0x7ffd), |fd| fd == 3, |_, _| None);
+        assert_eq!([(libc::SYS_read, 3), (libc::SYS_read, 4), (libc::SYS_nanosleep, 3)].map(amount), [Some(4096), None, None]);
     }
 
     #[test]
     fn a_poll_waits_for_it_if_that_is_among_its_descriptors() {
         let amount = |polled: Option<Vec<i32>>| {
             waits_for(
-                "7 0x7ffd 0x1 0xffff 0x0 0x0 0x0 0x0 0x0",
+                &call(libc::SYS_poll, 0x7ffd, 1),
                 |fd| fd == 3,
                 |number, arguments| {
                     assert_eq!((number, arguments), (libc::SYS_poll, [0x7ffd, 1]));

@@ -5,7 +5,6 @@ use std::io::ErrorKind;
 use anyhow::{Context, Result, bail};
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{Modes, ProtocolError, ToAgent, Window};
-use mosix_sys::cgroup::Cgroup;
 
 use super::Agent;
 use crate::channels::relay::Relay;
@@ -146,8 +145,8 @@ impl Agent {
                 let has_stand_in = self.proxies.has(pid) || is_ancestor && !self.freezer.members().contains(&pid);
                 self.processes.senders.expect(pid, uid, has_stand_in);
             }
-            ToAgent::Freeze(true) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).freeze()?,
-            ToAgent::Freeze(false) if phase == Phase::Running => Cgroup::new(self.freezer.dir()).thaw()?,
+            ToAgent::Freeze(true) if phase == Phase::Running => self.freezer.freeze()?,
+            ToAgent::Freeze(false) if phase == Phase::Running => self.freezer.thaw()?,
             ToAgent::Signal { pid, signo, value, reach } if phase == Phase::Running => {
                 // The guest's SIGSTOP to its process group may have stopped the parent process, which must report its continuation.
                 if signo == libc::SIGCONT && self.setup.ppid > 1 && self.parent.is_connected() {

@@ -56,9 +56,8 @@ impl Departure {
     /// CRIU has written the images, which show the threads in pause(2).
     pub(crate) fn complete_images(&self, dir: &Path) -> Result<()> {
         self.loan.keep(&dir.join(RECORD)).context("cannot record the state of its threads")?;
-        let in_images = |(tid, Resumption { rip, registers, blocked, repeats, left })| {
-            (tid, supervised::Parked { ip: rip, registers, blocked, repeats, left })
-        };
+        let in_images =
+            |(tid, Resumption { rip, registers, blocked, repeats })| (tid, supervised::Parked { ip: rip, registers, blocked, repeats });
         Ok(supervised::release(dir, filter::is_ours, &Parked::load(&dir.join(RECORD))?.threads().map(in_images).collect())?)
     }
 }

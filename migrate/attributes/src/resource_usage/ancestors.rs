@@ -48,23 +48,14 @@ impl Writer {
     }
 }
 
-/// After a stop these calls begin again with their whole timeout, which is worse than a missing credit.
+/// After a stop, a call on a socket or terminal begins again with its whole timeout, which is worse than a missing credit.
 fn has_timeout_that_restarts(pid: i32) -> bool {
-    procfs::threads(pid).unwrap_or_default().into_iter().filter_map(current_call).any(|(number, [first, _, third, fourth, fifth, _])| {
-        match number {
-            libc::SYS_epoll_wait | libc::SYS_epoll_pwait => fourth as i32 > 0,
-            libc::SYS_rt_sigtimedwait => third != 0,
-            libc::SYS_epoll_pwait2 | libc::SYS_semtimedop => fourth != 0,
-            libc::SYS_io_getevents => fifth != 0,
-            libc::SYS_read
-            | libc::SYS_readv
-            | libc::SYS_write
-            | libc::SYS_writev
-            | libc::SYS_connect..=libc::SYS_recvmsg
-            | libc::SYS_accept4 => has_timeout(pid, first as i32),
-            _ => false,
-        }
-    })
+    let is_transfer = |number| {
+        [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev, libc::SYS_accept4].contains(&number)
+            || (libc::SYS_connect..=libc::SYS_recvmsg).contains(&number)
+    };
+    let mut calls = procfs::threads(pid).unwrap_or_default().into_iter().filter_map(current_call);
+    calls.any(|(number, [fd, ..])| is_transfer(number) && has_timeout(pid, fd as i32))
 }
 
 /// Whether a descriptor is a socket with a timeout, or a terminal with `VTIME`.

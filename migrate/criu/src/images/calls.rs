@@ -4,14 +4,16 @@
 //! the list), and CRIU has the copy see that error: a program would learn from it that it was moved. So these calls are made again, too. Nothing has happened in a
 //! call that ends so, and a signal that is to be handled interrupts the new one as it would have the old one. One that has come before is taken
 //! first, and the new call would not learn of it: then it stays at EINTR ([`super::signals`]).
-//! Of calls that had been stopped before, [`super::restarts`] knows which they are.
 
-use mosix_sys::waits::{can_be_repeated, is_restarted, remainder};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use mosix_sys::waits::{Call, Change, can_be_repeated, is_restarted, remainder};
 
 use super::cores::Cores;
 use super::messages::{UserX86Regs, UserX86RegsMode};
-use super::restarts::Restarts;
 use super::signals::{Interruption, interruption};
+use super::{ImageError, restarts};
 
 const EINTR: u64 = -(libc::EINTR as i64) as u64;
 /// Length of the instruction.
@@ -20,13 +22,30 @@ const SYSCALL_BYTES: u64 = 2;
 /// Calls that CRIU itself has made again, and that any signal with a function ends.
 const ENDED: [i64; 2] = [libc::SYS_pause, libc::SYS_select];
 
+/// Gives the threads in the image directory `dir` the calls that [`repeat_waits`] is to make again.
+pub(crate) fn change_waits(dir: &Path, changes: &BTreeMap<i32, Change>) -> Result<(), ImageError> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let mut cores = Cores::read(dir)?;
+    for (thread, core) in cores.edit() {
+        let (Some(change), Some(info)) = (changes.get(&thread), &mut core.thread_info) else { continue };
+        // The call may have returned just before the stop.
+        if info.gpregs.ax == EINTR && !is_32_bit(&info.gpregs) {
+            let Call { number, arguments: [di, si, dx, r10, r8, r9], stack: sp, address: ip } = change.repeated;
+            info.gpregs = UserX86Regs { orig_ax: number.cast_unsigned(), di, si, dx, r10, r8, r9, sp, ip, cx: ip, ..info.gpregs };
+        }
+    }
+    cores.save()
+}
+
 /// Has all threads make such calls again.
 pub fn repeat_waits(cores: &mut Cores) {
-    let restarts = Restarts::of(cores.dir());
+    let restarts = restarts::read(cores.dir());
     for (thread, core) in cores.edit() {
         let signal = interruption(core);
         let Some(info) = &mut core.thread_info else { continue };
-        if let Some(registers) = after_stop(named(info.gpregs, restarts.call(thread)), signal) {
+        if let Some(registers) = after_stop(named(info.gpregs, restarts.get(&thread).copied()), signal) {
             info.gpregs = registers;
         }
     }

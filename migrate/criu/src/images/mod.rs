@@ -33,7 +33,7 @@ pub mod queues;
 mod records;
 pub mod renamed;
 pub mod reserve;
-pub mod restarts;
+mod restarts;
 pub mod seccomp;
 pub mod shared;
 pub mod signals;

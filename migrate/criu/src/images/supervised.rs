@@ -3,9 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
-
-use mosix_sys::waits::remainder;
 
 use super::cores::Cores;
 use super::messages::{Core, Seccomp, SeccompFilter, SeccompMode, UserX86Regs};
@@ -25,8 +22,6 @@ pub struct Parked {
     pub blocked: u64,
     /// The call before `ip` is to be made again.
     pub repeats: bool,
-    /// The rest of that call's timeout.
-    pub left: Option<Duration>,
 }
 
 /// Gives all threads `program` as their oldest filter. Returns false, and changes nothing, if a thread's own filters forbid pause(2).
@@ -99,32 +94,14 @@ fn remove_filters(dir: &Path, is_supervisors: impl Fn(&[u8]) -> bool) -> Result<
 /// A call that is to be made again is rewound, as CRIU does it.
 fn unpark(core: &mut Core, parked: &Parked) {
     let (Some(info), Some(thread)) = (&mut core.thread_info, &mut core.thread_core) else { return };
-    let &Parked { ip, registers: [ax, orig_ax, cx, r11], blocked, repeats, left } = parked;
+    let &Parked { ip, registers: [ax, orig_ax, cx, r11], blocked, repeats } = parked;
     info.gpregs = UserX86Regs { ip, ax, orig_ax, cx, r11, ..info.gpregs };
     if repeats {
-        let rewound = UserX86Regs { ax: orig_ax, ip: ip - SYSCALL_BYTES, ..info.gpregs };
-        info.gpregs = left.map_or(rewound, |left| with_timeout(rewound, left));
+        info.gpregs = UserX86Regs { ax: orig_ax, ip: ip - SYSCALL_BYTES, ..info.gpregs };
     }
     thread.blk_sigset = Some(blocked);
     // The process has the mask of its first thread.
     core.tc.iter_mut().for_each(|task| task.blk_sigset = blocked);
-}
-
-/// The same call with the rest of its timeout, for a copy that gets no tracer.
-fn with_timeout(call: UserX86Regs, left: Duration) -> UserX86Regs {
-    let left_ms = left.as_nanos().div_ceil(1_000_000).min(i32::MAX as u128) as u64;
-    let (di, dx) = remainder(call.ax.cast_signed(), [call.di, call.si, call.dx, call.r10]);
-    match call.ax.cast_signed() {
-        libc::SYS_poll => UserX86Regs { dx: left_ms, ..call },
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => UserX86Regs { r10: left_ms, ..call },
-        libc::SYS_nanosleep if call.si != 0 => UserX86Regs { di, ..call },
-        libc::SYS_clock_nanosleep if call.r10 != 0 => UserX86Regs { dx, ..call },
-        // Their timeout is in memory, perhaps for other calls, too. This waits as long, for nothing, and says the same when it ends.
-        libc::SYS_nanosleep | libc::SYS_clock_nanosleep if left_ms < i32::MAX as u64 => {
-            UserX86Regs { ax: libc::SYS_poll as u64, di: 0, si: 0, dx: left_ms, ..call }
-        }
-        _ => call,
-    }
 }
 
 #[cfg(test)]
@@ -183,15 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn parked_threads_get_their_state_and_the_rest_of_their_timeouts() {
+    fn parked_threads_get_their_state() {
         let dir = images([None, None], 0);
         let running = Parked { ip: 1000, registers: [5, u64::MAX, 0, 0], blocked: 4, ..Parked::default() };
-        let left = Some(Duration::from_micros(69_001));
-        let polling = Parked { registers: [-514_i64 as u64, libc::SYS_poll as u64, 0, 0], repeats: true, left, ..running };
+        let polling = Parked { registers: [-514_i64 as u64, libc::SYS_poll as u64, 0, 0], repeats: true, ..running };
         release(dir.path(), |_| false, &BTreeMap::from([(7, running), (8, polling)])).unwrap();
         let [first, second] = [7, 8].map(|id| cores::of_thread(dir.path(), id).unwrap());
-        let registers = |core: &Core| core.thread_info.as_ref().map(|info| (info.gpregs.ip, info.gpregs.ax, info.gpregs.dx));
-        assert_eq!([&first, &second].map(registers), [Some((1000, 5, 0)), Some((998, libc::SYS_poll as u64, 70))]);
+        let registers = |core: &Core| core.thread_info.as_ref().map(|info| (info.gpregs.ip, info.gpregs.ax));
+        assert_eq!([&first, &second].map(registers), [Some((1000, 5)), Some((998, libc::SYS_poll as u64))]);
         assert_eq!((first.tc.unwrap().blk_sigset, second.thread_core.unwrap().blk_sigset), (4, Some(4)));
     }
 }

@@ -7,6 +7,9 @@
 use std::collections::HashMap;
 use thiserror::Error;
 
+/// The types of the running kernel.
+pub const VMLINUX: &str = "/sys/kernel/btf/vmlinux";
+
 /// Why a value was not found.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum BtfError {
