@@ -1,4 +1,4 @@
-"""Runs the tests of coreutils, procps, GNU make and stress-ng against Debian's installed programs.
+"""Runs the tests of coreutils, procps, GNU make, stress-ng, libuv and Open POSIX against Debian's installed programs.
 
 Each test runs as an ordinary user in a lab, in three modes:
 
@@ -24,14 +24,16 @@ from pathlib import Path
 import packages
 from coreutils import Coreutils
 from lab import Lab
+from libuv import Libuv
 from make import Make
+from open_posix import OpenPosix
 from procps import Procps
 from report import Comparison, summary
 from runner import Runner
 from stress_ng import StressNg
 from suite import Suite
 
-SUITES: dict[str, type[Suite]] = {"coreutils": Coreutils, "procps": Procps, "make": Make, "stress-ng": StressNg}
+SUITES: dict[str, type[Suite]] = {suite.name: suite for suite in (Coreutils, Procps, Make, StressNg, Libuv, OpenPosix)}
 MODES = ["guest", "moved"]
 REPETITIONS = 2
 
