@@ -29,8 +29,8 @@ const PROFILE: &str = "bpf";
 const SUMS: &str = "SHA256SUMS";
 
 /// All of them: what measures, what steers packets at home, what is in a guest's network namespace, what puts frames on fast lanes,
-/// what records signals to process groups, and interrupted waits.
-const NAMES: [&str; 6] = ["mosix-bpf", "mosix-home", "mosix-away", "mosix-lane", "mosix-kills", "mosix-waits"];
+/// what records signals to process groups, and interrupted waits, and what lists mappings.
+const NAMES: [&str; 7] = ["mosix-bpf", "mosix-home", "mosix-away", "mosix-lane", "mosix-kills", "mosix-waits", "mosix-mappings"];
 
 /// How to make the checked-in objects anew.
 pub const REFRESH: &str = "cargo run -p mosix-probe --example refresh-prebuilt";

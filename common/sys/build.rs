@@ -1,4 +1,4 @@
-//! Provides the BPF object that records interrupted waits.
+//! Provides the BPF objects that record interrupted waits, and list mappings.
 
 #[path = "../../ebpf/objects.rs"]
 mod objects;
@@ -6,5 +6,5 @@ mod objects;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    objects::provide(&["mosix-waits"])
+    objects::provide(&["mosix-waits", "mosix-mappings"])
 }

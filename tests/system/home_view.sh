@@ -141,9 +141,15 @@ deleted_program() {
 
 unsafe_programs() {
     explained() { mosixctl --json explain "$(pgrep -u 4242 -x "$1")" | grep "$2"; }
-    gcc -static -o static -x c - <<<'int pause(void); int main(void) { pause(); }'
+    gcc -static -o static -x c - <<<'int pause(void), clock(void); int main(void) { return pause() + clock(); }'
     filed static.out ./static </dev/null
-    await explained static 'is linked statically'
+    await explained static 'may read its CPU time'
+    refused 'may read its CPU time' mosixctl migrate $! node2
+    kill $!
+    gcc -static -o harmless -x c - <<<'int pause(void); int main(void) { pause(); }'
+    filed harmless.out ./harmless </dev/null
+    await explained harmless '"movable": true'
+    exits 1 explained harmless 'CPU time in'
     kill $!
     cp /bin/dash loop
     filed loop.out ./loop -c 'until [ -e loop.end ]; do seq 99999 | sort -n | md5sum; done'

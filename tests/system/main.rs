@@ -69,6 +69,7 @@ mod kills;
 mod layout;
 mod leaves;
 mod links;
+mod listed;
 mod losses;
 mod manual;
 mod members;

@@ -13,7 +13,7 @@
 //! * [`job_namespace`]: the two PIDs of a job that has resumed in a PID namespace.
 //! * [`partial`]: calls that a stop has shortened are completed.
 //! * [`procfs`]: readers of `/proc`. [`cgroup`]: the cgroup freezer. [`memory_limits`]: those of cgroups. [`path_text`]: file names as text. [`Cpus`]: CPU affinity.
-//! * [`user`]: file access as the user of a process. [`modes`]: permissions of our own files. [`durable`]: writing them. [`kernel`]: probes for its features. [`btf`]: its types. [`fd_table`]: descriptors that `/proc/PID/fd` does not show.
+//! * [`user`]: file access as the user of a process. [`modes`]: permissions of our own files. [`durable`]: writing them. [`kernel`]: probes for its features. [`btf`]: its types. [`bpf`]: programs in it. [`mapping_flags`]: a quick part of `smaps`. [`fd_table`]: descriptors that `/proc/PID/fd` does not show.
 //! * [`descriptors`]: passing one over a socket. [`sock_diag`]: lists of sockets. [`allocator`]: settings of `malloc`. [`userfaultfd`]: page faults of other processes.
 //!
 //! No instruction of the program is changed, so its other threads may run meanwhile.
@@ -23,6 +23,7 @@ compile_error!("mosix-sys injects x86_64 Linux system calls and runs nowhere els
 
 pub mod allocator;
 pub mod bookings;
+pub mod bpf;
 pub mod btf;
 pub mod cgroup;
 pub mod code_writer;
@@ -38,6 +39,7 @@ pub mod hold;
 pub mod job_namespace;
 pub mod keeper;
 pub mod kernel;
+pub mod mapping_flags;
 pub mod memory_limits;
 pub mod modes;
 pub mod partial;

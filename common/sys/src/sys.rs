@@ -411,14 +411,39 @@ pub(crate) fn leave_fd_table() -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) }).map(drop)
 }
 
+/// Sets `RLIMIT_NOFILE` of another process. Without `CAP_SYS_RESOURCE` only its own user may do that, so a child takes that user's IDs.
+pub fn set_open_files_limit(pid: pid_t, soft: u64, hard: u64) -> io::Result<()> {
+    let limit = libc::rlimit { rlim_cur: soft, rlim_max: hard };
+    // SAFETY: the kernel reads `limit`, which outlives the call.
+    let set = || unsafe { libc::prlimit(pid, libc::RLIMIT_NOFILE, &raw const limit, std::ptr::null_mut()) };
+    if set() == 0 {
+        return Ok(());
+    }
+    let status = crate::procfs::text(pid, "status")?;
+    let [uid, gid] = ["Uid", "Gid"].map(|name| crate::procfs::number::<u32>(&status, name).unwrap_or(0));
+    // SAFETY: the child only makes system calls, and exits.
+    let child = check(unsafe {
+        match libc::fork() {
+            0 => libc::_exit(i32::from(
+                libc::syscall(libc::SYS_setregid, gid, -1) != 0 || libc::syscall(libc::SYS_setreuid, uid, -1) != 0 || set() != 0,
+            )),
+            child => child.into(),
+        }
+    })?;
+    match wait(child as pid_t, true)? {
+        Some((_, Stop::Ended(End::Exited(0)))) => Ok(()),
+        _ => Err(io::ErrorKind::PermissionDenied.into()),
+    }
+}
+
 /// `SO_RCVLOWAT` of a socket.
 pub fn receive_low_water_mark(socket: &OwnedFd) -> io::Result<c_int> {
     socket_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT).map(c_int::from_ne_bytes)
 }
 
 /// getsockopt(2), for options that are known only by number.
-pub fn socket_option<const BYTES: usize>(socket: &OwnedFd, level: c_int, name: c_int) -> io::Result<[u8; BYTES]> {
-    let (fd, mut bytes, mut length) = (std::os::fd::AsRawFd::as_raw_fd(socket), [0; BYTES], BYTES as libc::socklen_t);
+pub fn socket_option<const BYTES: usize>(socket: impl std::os::fd::AsFd, level: c_int, name: c_int) -> io::Result<[u8; BYTES]> {
+    let (fd, mut bytes, mut length) = (std::os::fd::AsRawFd::as_raw_fd(&socket.as_fd()), [0; BYTES], BYTES as libc::socklen_t);
     // SAFETY: the kernel writes at most `length` bytes to `bytes`, which has that size.
     check(unsafe { libc::getsockopt(fd, level, name, bytes.as_mut_ptr().cast(), &raw mut length) }.into()).map(|_| bytes)
 }

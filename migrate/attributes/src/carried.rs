@@ -183,12 +183,6 @@ impl Group {
         inside::ask_with(processes, self.is_home, |pid| innermost_pid(pid) == Some(pid))
     }
 
-    /// Whether a process can have enabled [AMX](crate::amx). For a guest on another node than its home, the request is a recall.
-    #[must_use]
-    pub fn may_use_amx(&self, pid: i32) -> bool {
-        crate::amx::is_available() && (self.is_home || innermost_pid(pid) == Some(pid))
-    }
-
     /// Takes note of what the processes have told: when they are stopped nobody can ask them.
     pub fn know(&self, inside: BTreeMap<i32, Inside>) {
         self.lock().inside = inside;

@@ -6,8 +6,9 @@
 //! | a file that executes CPUID itself | all features of the CPU on which it was loaded |
 //! | any other file | the instructions in its `code` |
 //!
-//! `xsave` adapts a process to another size of the XSAVE area.
+//! `xsave` adapts a process to another size of the XSAVE area. `clock_readers` searches the same files for reads of CPU time.
 
+mod clock_readers;
 mod code;
 mod loader;
 mod xsave;

@@ -13,7 +13,6 @@
 
 mod cancellable;
 mod decode;
-mod go;
 mod library;
 pub(crate) mod mapping;
 mod memory;
@@ -22,6 +21,7 @@ pub(crate) mod retired;
 
 use mosix_sys::procfs;
 
+use crate::cpu::Code;
 pub(crate) use decode::Site;
 pub(crate) use library::{LIBC, LOADER};
 pub(crate) use memory::{Memory, jump, unexpected};
@@ -35,18 +35,24 @@ pub fn obstacle(processes: impl IntoIterator<Item = i32>) -> Option<String> {
 }
 
 fn obstacle_of(pid: i32, libraries: &mut Libraries) -> Option<String> {
-    const RESTART: &str = "so its CPU clocks would restart in a move";
-    let maps = procfs::text(pid, "maps").ok().filter(|maps| !maps.is_empty())?;
+    let missing = libraries.plan(pid).and_then(|plan| plan.missing());
+    falling_clocks(pid).or_else(|| missing.map(|what| format!("has a C library in which {what} cannot be patched")))
+}
+
+/// Says of a process that it may read its CPU clocks by code that no patch reaches. This reads its files, once for each version.
+#[must_use]
+pub fn falling_clocks(pid: i32) -> Option<String> {
+    let maps = procfs::text(pid, "maps").ok()?;
     let has = |name: &str| maps.lines().any(|line| line.ends_with(name));
-    match (go::reads_cpu_time(pid), libraries.plan(pid)) {
-        (Some(true), _) => Some(format!("is a Go program that reads its CPU time, {RESTART}")),
-        (_, Some(plan)) => plan.missing().map(|what| format!("has a C library in which {what} cannot be patched")),
-        (Some(false), None) => None,
-        // The loader has yet to map the library, which is patched then.
-        (None, None) if has(LOADER) => None,
-        (None, None) if has(&format!("{LIBC} (deleted)")) => Some(format!("uses a C library that has been replaced, {RESTART}")),
-        (None, None) => Some(format!("is linked statically, or with another C library than glibc 2.34 or newer, {RESTART}")),
-    }
+    // If the loader has yet to map the library, that is patched then. Go makes its own system calls even beside glibc.
+    let is_patched = has(LOADER) && !has(&format!("{LIBC} (deleted)"));
+    let files = if is_patched { Code::behind(pid, "exe".into()).filter(Code::is_go).into_iter().collect() } else { Code::mapped(pid) };
+    let reads = |code: &Code| code.may_read_cpu_time().unwrap_or_else(|error| error.kind() != std::io::ErrorKind::NotFound);
+    let reader = files.into_iter().find(reads)?;
+    Some(format!(
+        "may read its CPU time in {}, which would restart in a move: only a shared glibc 2.34 or newer can be patched",
+        reader.name()
+    ))
 }
 
 /// Patches the CPU clocks of a child that is started for this, and has it read them.

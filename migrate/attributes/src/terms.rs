@@ -27,6 +27,8 @@ pub struct Terms {
     pub terminals: Option<TerminalAccess>,
     /// The group has a user namespace, so the agent and the group see different owners of a file.
     pub is_in_container: bool,
+    /// A program that [would see its CPU clocks fall](crate::patch::falling_clocks) needs a recall.
+    pub keeps_cpu_clocks: bool,
     /// The group uses PyTorch. Its processes may create shared memory and private sockets on the holder, and pass descriptors to each other.
     pub is_training: bool,
 }

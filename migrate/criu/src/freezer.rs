@@ -15,6 +15,7 @@ use mosix_sys::waits::{DumpedWaits, repeat_waits};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
+use crate::descriptors::RaisedLimits;
 use crate::images::calls::change_waits;
 use crate::images::partial::PartialCalls;
 use crate::swrk::{CriuError, Reply, Stage};
@@ -258,7 +259,7 @@ pub fn dump_and_hold(
     beside: &mut dyn FnMut(Moment) -> Result<(), String>,
 ) -> Result<Held, CriuError> {
     let (mut since, mut is_held) = (Instant::now(), false);
-    let (mut partial, mut waits) = (PartialCalls::default(), DumpedWaits::default());
+    let (mut partial, mut waits, mut limits) = (PartialCalls::default(), DumpedWaits::default(), RaisedLimits::default());
     let result = criu.dump(request, options, deadline, &mut |stage| {
         let done = match stage {
             Stage::PreDump => beside(Moment::Before).and_then(|()| {
@@ -278,13 +279,18 @@ pub fn dump_and_hold(
                 let entered = waits.at_stop(&freezer.members()).and_then(|()| dump_cgroups.iter().try_for_each(enter));
                 partial = PartialCalls::prepare(&freezer.members());
                 let agreed = entered.map_err(|error| error.to_string()).and_then(|()| beside(Moment::Stopped));
+                let mut raise = || freezer.members().into_iter().try_for_each(|pid| limits.raise(pid)).map_err(|error| error.to_string());
+                let agreed = agreed.and_then(|()| raise());
                 // The thaw repairs the calls that the stop has ended.
                 agreed.inspect_err(|_| drop(freezer.freeze()))
             }
             Stage::PostDump => {
                 let frozen = freezer.freeze().map_err(|error| error.to_string());
-                let update = || partial.update_images(request.images_dir).and_then(|()| change_waits(request.images_dir, &waits.changes()));
-                let complete = frozen.and_then(|()| update().map_err(|error| error.to_string()));
+                let dir = request.images_dir;
+                let updated =
+                    partial.update_images(dir).and_then(|()| change_waits(dir, &waits.changes())).and_then(|()| limits.update_images(dir));
+                limits.restore();
+                let complete = frozen.and_then(|()| updated.map_err(|error| error.to_string()));
                 let held = complete.and_then(|()| beside(Moment::Held { since }));
                 is_held = held.is_ok();
                 held
@@ -301,6 +307,7 @@ pub fn dump_and_hold(
             Err(reason) => Reply::Veto(reason),
         }
     });
+    limits.restore();
     if freezer.cgroup.is_freezing().unwrap_or(false) {
         waits.change_originals();
     }

@@ -11,6 +11,7 @@
 //!
 //! Sources: criu.org/RPC, `images/rpc.proto` and `criu/cr-service.c` of CRIU 4.2.1.
 
+mod descriptors;
 pub mod freezer;
 pub mod images;
 pub mod kerndat;

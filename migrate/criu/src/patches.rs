@@ -14,7 +14,7 @@ use crate::Criu;
 use crate::swrk::CriuError;
 
 /// The names of the patches, in their order.
-const NAMES: [&str; 46] = [
+const NAMES: [&str; 47] = [
     "mosix-kerndat",
     "mosix-no-breakpoints",
     "mosix-rlimits",
@@ -61,6 +61,7 @@ const NAMES: [&str; 46] = [
     "mosix-container",
     "mosix-polled-ring",
     "mosix-untraced-root",
+    "mosix-settings",
 ];
 
 /// Device, inode, size and time of change: another program at the same path differs in one of them.

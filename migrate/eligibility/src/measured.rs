@@ -9,8 +9,6 @@ use crate::judging::{is_ours, parent_of};
 
 /// These measure even while they are not in wait4(2).
 const PROGRAMS: [&str; 3] = ["time", "hyperfine", "multitime"];
-/// This reads the counters of the CPU.
-const PROFILER: &str = "perf";
 /// Maximum number of ancestors that are examined.
 const MAX_ANCESTORS: usize = 64;
 
@@ -28,7 +26,7 @@ pub(crate) fn reason_to_stay(root: i32, members: &[i32], may_patch: bool) -> Opt
         }
         let would_miss = match current_call(pid) {
             _ if is_ours(&name) => false,
-            _ if name == PROFILER => true,
+            _ if reads_cpu_counters(pid) => true,
             Some((libc::SYS_waitid, [_, _, _, _, 1..=u64::MAX, ..])) => true,
             Some((libc::SYS_wait4, [_, _, _, 1..=u64::MAX, ..])) => !is_corrected(pid),
             _ => PROGRAMS.contains(&name.as_str()) && !is_corrected(pid),
@@ -37,4 +35,10 @@ pub(crate) fn reason_to_stay(root: i32, members: &[i32], may_patch: bool) -> Opt
             format!("{name} (process {pid}) measures the CPU time and memory of its children, and would miss those on other nodes")
         })
     })
+}
+
+fn reads_cpu_counters(pid: i32) -> bool {
+    let is_counter =
+        |fd| std::fs::read_link(format!("/proc/{pid}/fd/{fd}")).is_ok_and(|link| link.as_os_str() == "anon_inode:[perf_event]");
+    procfs::fds(pid).unwrap_or_default().into_iter().any(is_counter)
 }

@@ -48,4 +48,4 @@ pub use crate::home::directories::mounts::mounts_version;
 pub use crate::home::directories::rights::Rights;
 pub use crate::home::directories::rivals::is_shim_or_stub;
 pub use crate::home::directories::second_open::ServedFile;
-pub use crate::home::directories::service::{Held, Trees, has_news};
+pub use crate::home::directories::service::{Held, OpenFiles, Trees, has_news};

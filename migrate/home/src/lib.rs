@@ -410,7 +410,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         move || Hold::find(pid).filter(|hold| hold.precedes_program() || hold.is_asleep()).and_then(|_| Fingerprint::of(pid).ok());
     let placed = tokio::task::spawn_blocking(of_held).await?;
     let (plan, facts) = plan_of(home, pid).await?;
-    // The dump checks this too, but only after the memory has been copied. A held job has not run yet.
+    // CRIU checks this too, but only after the memory has been copied. A held job has not run yet.
     if amx::is_available() && placed.is_none() {
         let members: Vec<i32> = plan.members().map(|member| member.pid).collect();
         if let Some(reason) = tokio::task::spawn_blocking(move || amx::reason_to_stay(members)).await? {

@@ -17,21 +17,20 @@ use mosix_sys::job_namespace::{CHECKPOINT_MARK, outsiders};
 use mosix_sys::procfs::innermost_pid;
 use nix::unistd::{Gid, Uid, User, setfsgid, setfsuid};
 
-use crate::dump_inputs::check_mappings_of;
-use crate::far::Far;
 use crate::live_state::inspect_running;
+use crate::mappings::{self, Purpose};
 use crate::send::{DumpStage, Dumper, options};
 use crate::{local_flush, remote_flush};
 
 /// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
 pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
-    members().into_iter().try_for_each(|pid| check_mappings_of(pid, &Far::default()))?;
     let live_state = inspect_running(&members(), attributes)?;
     dumper.dump(&options(), &mut |stage| {
-        if matches!(stage, DumpStage::Stopped) {
-            FailPoint::Stopped.reach();
+        if !matches!(stage, DumpStage::Stopped) {
+            return Ok(());
         }
-        Ok(())
+        FailPoint::Stopped.reach();
+        members().into_iter().try_for_each(|pid| mappings::check(pid, None, Purpose::Checkpoint)).map_err(|error| error.to_string())
     })?;
     FailPoint::Dumped.reach();
     remote_flush::flush(&members())?;

@@ -15,7 +15,6 @@ use mosix_pages::vma::{self, Class};
 use mosix_protocol::paging::{Answer, MAX_READ_BYTES, Order, Role};
 use mosix_protocol::peer::Trusted;
 
-use crate::dump_inputs::check_mappings_of;
 use crate::members::with_orphans;
 
 /// Time limit for one answer, which may wait for a lender.
@@ -54,9 +53,7 @@ impl Far {
     }
 
     /// To be called when the processes have stopped, before CRIU looks at their memory.
-    pub(crate) fn freeze(&self, pids: &[i32]) -> Result<Frozen> {
-        // A child that was forked a moment ago has far pages, too.
-        pids.iter().filter(|pid| !self.is_empty() && !self.has(**pid)).try_for_each(|pid| check_mappings_of(*pid, self))?;
+    pub(crate) fn freeze(&self) -> Result<Frozen> {
         let list = |(pid, far): (&i32, &Arc<dyn FarPages>)| Ok((*pid, far.list()?.iter().map(|(range, _)| range).collect()));
         self.0.iter().map(list).collect::<io::Result<_>>().map(Frozen).context("cannot list the far pages of the process")
     }

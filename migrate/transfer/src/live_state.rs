@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use mosix_attributes::amx;
 use mosix_attributes::carried::Group;
 use mosix_attributes::oom::{self, OwnScores};
 use mosix_eligibility::eligible::restraints;
@@ -15,7 +14,7 @@ use crate::remote_flush;
 /// Flushes written files while the process still runs, which leaves little of this for the blackout.
 ///
 /// # Errors
-/// The flush fails, a process uses AMX or has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
+/// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
 pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveState> {
     mosix_files::check_mapped_locks(pids)?;
     prepare_partial_calls(pids);
@@ -25,10 +24,6 @@ pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveSt
     let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
     let inside = attributes.ask(&programs);
     attributes.make_room(pids);
-    let may_use_amx = |pid: &i32| attributes.may_use_amx(*pid) && !is_stub(*pid);
-    if let Some(why) = amx::reason_to_stay(pids.iter().copied().filter(may_use_amx)) {
-        bail!("{why}");
-    }
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }

@@ -4,6 +4,7 @@
 //! (connecting, starting to track memory, copying what CRIU would ask the kernel for), in parallel with CRIU (the last scan, the final
 //! eligibility check), or afterwards (removing the write protection).
 
+use std::collections::BTreeMap;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,11 +29,11 @@ use mosix_sys::fail_point::FailPoint;
 use mosix_sys::hold::Hold;
 use mosix_wire::blocking::BlockingStream;
 
-use super::descriptors::RaisedLimits;
-use super::dump_inputs::{DumpInputs, check_mappings_of};
+use super::dump_inputs::DumpInputs;
 use super::far::{Far, Frozen};
 use super::haste::Haste;
 use super::live_state::{LiveState, inspect_running};
+use super::mappings::{self, EarlierFlags, Purpose};
 use super::postcopy::{Supplier, deferred};
 use super::rounds::Copying;
 use super::{Form, Precopy, files, follow, remote_flush, saved_registers};
@@ -183,27 +184,12 @@ pub fn send(
         // A post-copy would read the original's memory without its pager. The process waits for memory, not for a CPU.
         parcel.pages = parcel.pages.map(|pages| Pages { supplier: None, share: 1.0, ..pages });
     }
-    let pids = with_orphans(parcel.pid)?;
-    let raised_limits = RaisedLimits::make(&pids, &parcel.attributes)?;
-    let result = send_prepared(parcel, far, &raised_limits, dumper, check, announce);
-    raised_limits.restore(result.is_err());
-    result
-}
-
-fn send_prepared(
-    parcel: Parcel,
-    far: &Far,
-    raised_limits: &RaisedLimits,
-    dumper: &mut dyn Dumper,
-    check: &dyn Check,
-    announce: &mut dyn FnMut(Sent),
-) -> Result<Option<Source>> {
     let Parcel { link, dir, pid, pages, attributes } = parcel;
     let breaker = link.breaker()?;
     let mut link = BufWriter::with_capacity(BUFFER_BYTES, link);
     mosix_protocol::agent::send(&mut link, &Form { pages: pages.is_some() }).context("cannot begin the transfer")?;
     let Some(pages) = pages else {
-        send_images(link, (&dir, pid, &attributes, raised_limits), far, dumper, check, announce)?;
+        send_images(link, (&dir, pid, &attributes), far, dumper, check, announce)?;
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
@@ -215,9 +201,9 @@ fn send_prepared(
     let inputs = DumpInputs::make(&dir, &pages.precopy)?;
     std::thread::scope(|scope| {
         let state = State::Copying(copying);
-        let (trusted, live_state) = (Vec::new(), LiveState::default());
+        let (trusted, flags, live_state) = Default::default();
         let mut stages =
-            Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, raised_limits, far, record, trusted, live_state };
+            Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, far, record, trusted, flags, live_state };
         dump(dumper, (pid, &dir), &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
         stages.source().map(Some)
     })
@@ -226,7 +212,7 @@ fn send_prepared(
 /// Transfer without precopy: the images contain all memory, which is sent in the blackout.
 fn send_images(
     mut link: Link,
-    (dir, pid, attributes, raised_limits): (&Path, i32, &Group, &RaisedLimits),
+    (dir, pid, attributes): (&Path, i32, &Group),
     far: &Far,
     dumper: &mut dyn Dumper,
     check: &dyn Check,
@@ -237,7 +223,6 @@ fn send_images(
         store_stopped(&with_orphans(pid)?, attributes, dir)?;
         saved_registers::check(pid, dir)?;
         live_state.update_images(dir)?;
-        raised_limits.update_images(dir)?;
         let mut record = Downtime { dump_ms: ms(since), ..Downtime::default() };
         record.image_bytes = files::send(&mut link, dir).context("cannot send the images")?;
         carried.served.extend(check.held()?);
@@ -249,16 +234,15 @@ fn send_images(
     dump(dumper, (pid, dir), &options(), |stage| match stage {
         DumpStage::Ready => {
             check.beforehand()?;
-            let pids = with_orphans(pid)?;
-            live_state = inspect_running(&pids, attributes)?;
-            pids.into_iter().try_for_each(|pid| check_mappings_of(pid, far))
+            live_state = inspect_running(&with_orphans(pid)?, attributes)?;
+            Ok(())
         }
         DumpStage::Quiet => check.before().map(|()| attributes.refuse_changes()),
         DumpStage::Stopped => {
             let pids = with_orphans(pid)?;
-            frozen = far.freeze(&pids)?;
+            frozen = far.freeze()?;
             attributes.leave(&pids);
-            Ok(())
+            pids.into_iter().try_for_each(|pid| mappings::check(pid, None, purpose(far, pid)))
         }
         DumpStage::Held { since, carried } => far.add_to_images(&frozen, dir).and_then(|()| send(since, carried, &live_state)),
     })
@@ -305,6 +289,10 @@ fn dump(
     dumped.map_err(|error| veto.unwrap_or(error))
 }
 
+fn purpose(far: &Far, pid: i32) -> Purpose {
+    if far.has(pid) { Purpose::MoveWithFarPages } else { Purpose::Move }
+}
+
 fn tracking_options(pages: &Pages) -> Options {
     Options { track: pages.track, take: Some(follow::take), inherit: true, share: pages.share, ..Options::default() }
 }
@@ -322,11 +310,12 @@ struct Stages<'scope, 'a> {
     dir: &'a Path,
     pid: i32,
     attributes: &'a Arc<Group>,
-    raised_limits: &'a RaisedLimits,
     far: &'a Far,
     record: Downtime,
     /// Memory that CRIU does not scan.
     trusted: Vec<Trusted>,
+    /// The flags of mappings that CRIU does not read, by process.
+    flags: BTreeMap<i32, EarlierFlags>,
     live_state: LiveState,
 }
 
@@ -361,12 +350,14 @@ impl<'scope> Stages<'scope, '_> {
             }
             (DumpStage::Stopped, State::Copying(mut copying)) => {
                 let (pids, attributes, dir) = (with_orphans(self.pid)?, self.attributes.clone(), self.dir.to_owned());
-                self.far.freeze(&pids)?.check_covered(&self.trusted)?;
+                self.far.freeze()?.check_covered(&self.trusted)?;
                 attributes.leave(&pids);
+                let checks: Vec<_> = pids.iter().map(|pid| (*pid, self.flags.remove(pid), purpose(self.far, *pid))).collect();
                 State::Scanning(
                     Builder::new()
                         .spawn_scoped(scope, move || {
                             mosix_sys::priority::join();
+                            checks.into_iter().try_for_each(|(pid, earlier, purpose)| mappings::check(pid, earlier.as_ref(), purpose))?;
                             store_stopped(&pids, &attributes, &dir)?;
                             copying.source.follow_still(&pids)?;
                             copying.source.freeze_round(&mut copying.outlet)?;
@@ -407,7 +398,7 @@ impl<'scope> Stages<'scope, '_> {
         self.live_state = inspect_running(&pids, self.attributes)?;
         copying.source.follow(&pids)?;
         copying.last_round(&mut self.record)?;
-        self.trusted = self.inputs.complete(&copying.source, self.far)?;
+        (self.trusted, self.flags) = self.inputs.complete(&copying.source)?;
         Ok(copying)
     }
 
@@ -437,7 +428,6 @@ impl<'scope> Stages<'scope, '_> {
         }
         self.record.page_bytes = copying.outlet.counters().wire_bytes;
         self.live_state.update_images(self.dir)?;
-        self.raised_limits.update_images(self.dir)?;
         let mut link = copying.outlet.into_links().pop().context("the connection was closed")?;
         self.record.image_bytes = files::send(&mut link, self.dir).context("cannot send the images")?;
         Ok((link, copying.source))

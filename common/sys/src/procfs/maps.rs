@@ -105,6 +105,12 @@ impl<'a> MapEntry<'a> {
         self.has(3, b's')
     }
 
+    /// Whether it is a shared mapping of a file that has a name.
+    #[must_use]
+    pub fn is_shared_file(&self) -> bool {
+        self.is_shared() && self.name.starts_with('/') && !self.name.ends_with(" (deleted)")
+    }
+
     /// Whether writes to the mapping reach its file.
     #[inline]
     #[must_use]

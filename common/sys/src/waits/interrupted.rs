@@ -1,20 +1,17 @@
 //! The rest of a timeout at the stop that has ended its wait. The kernel shows it nowhere, so a BPF program records it (`ebpf/src/waits/`).
 
-use std::error::Error;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use aya::Ebpf;
 use aya::maps::HashMap;
 use aya::programs::RawTracePoint;
-use aya::{Ebpf, EbpfLoader};
 use mosix_ebpf::interrupted::{FIELDS, Thread, Wait};
-use nix::sys::signal::SigSet;
 
 use super::Call;
-use crate::btf::{Btf, VMLINUX};
-use crate::procfs;
+use crate::{bpf, procfs};
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/mosix-waits.o"));
 static PROGRAM: OnceLock<Ebpf> = OnceLock::new();
@@ -22,27 +19,18 @@ static PROGRAM: OnceLock<Ebpf> = OnceLock::new();
 /// Attaches the program for as long as this process lives, unless it is attached.
 pub(super) fn start() -> io::Result<()> {
     if !is_started() {
-        let loaded = std::thread::Builder::new().spawn(load)?.join().map_err(|_| io::Error::other("the BPF loader has panicked"))?;
-        drop(PROGRAM.set(loaded.map_err(io::Error::other)?));
+        let attached = bpf::load(OBJECT, &FIELDS, |ebpf| {
+            let program: &mut RawTracePoint = ebpf.program_mut("mosix_wait").ok_or("the BPF object has no program")?.try_into()?;
+            program.load()?;
+            Ok(program.attach("hrtimer_cancel").map(drop)?)
+        });
+        drop(PROGRAM.set(attached?));
     }
     Ok(())
 }
 
 pub(super) fn is_started() -> bool {
     PROGRAM.get().is_some()
-}
-
-fn load() -> Result<Ebpf, Box<dyn Error + Send + Sync>> {
-    // A signal would interrupt the verifier.
-    SigSet::all().thread_block()?;
-    let types = std::fs::read(VMLINUX).map_err(|error| format!("{VMLINUX}: {error}"))?;
-    let types = Btf::parse(&types, &FIELDS.map(|(structure, _)| structure))?;
-    let offsets = FIELDS.iter().map(|(structure, field)| types.offset(structure, field)).collect::<Result<Vec<u32>, _>>()?;
-    let mut ebpf = EbpfLoader::new().btf(None).override_global("OFFSETS", offsets.as_slice(), true).load(OBJECT)?;
-    let program: &mut RawTracePoint = ebpf.program_mut("mosix_wait").ok_or("the BPF object has no program")?.try_into()?;
-    program.load()?;
-    program.attach("hrtimer_cancel")?;
-    Ok(ebpf)
 }
 
 /// For a thread in its first stop after `call`. `None` if it has not slept in that call, or the program was not attached.

@@ -5,12 +5,12 @@
 //!
 //! Pipes are counted by the exits of their functions, else with all system calls: never both, or messages would count twice ([`try_ipc`]).
 
-use super::sys;
 use crate::ProbeError;
 use aya::{
     Btf, Ebpf,
     programs::{BtfTracePoint, FExit, Program, ProgramError},
 };
+use mosix_sys::bpf;
 use std::{
     io,
     os::fd::{AsFd as _, OwnedFd},
@@ -231,6 +231,6 @@ pub(super) struct Hook(OwnedFd);
 impl Hook {
     /// Attaches it for as long as the result lives.
     pub(super) fn attach(&self) -> io::Result<OwnedFd> {
-        sys::attach(self.0.as_fd())
+        bpf::attach(self.0.as_fd())
     }
 }

@@ -11,7 +11,6 @@ mod offsets;
 pub(crate) mod overlay;
 pub(crate) mod programs;
 mod readings;
-mod sys;
 mod windows;
 
 use crate::{
@@ -29,6 +28,7 @@ use mosix_ebpf::{
     ABSENT, EXITS, ExitRecord, FLOWS, FlowKey, ITER_TASK, IpcTotals, LOST, Lost, OFFSETS, Offsets, PAIRS, PROGRAMS, PairKey, TaskRecord,
     Traffic, Volume, flags, from_bytes,
 };
+use mosix_sys::bpf;
 use nix::unistd;
 use overlay::Overlays;
 use programs::ProgramEvents;
@@ -199,10 +199,10 @@ impl Collector for BpfCollector {
             return Ok(talk);
         }
         if let Some(map) = pairs {
-            sys::drain(map, |key, volume| talk.pairs.push((key, volume))).map_err(|error| ProbeError::bpf("reading pairs", &error))?;
+            bpf::drain(map, |key, volume| talk.pairs.push((key, volume))).map_err(|error| ProbeError::bpf("reading pairs", &error))?;
         }
         if let Some(map) = flows {
-            sys::drain(map, |key, traffic| talk.flows.push((key, traffic))).map_err(|error| ProbeError::bpf("reading flows", &error))?;
+            bpf::drain(map, |key, traffic| talk.flows.push((key, traffic))).map_err(|error| ProbeError::bpf("reading flows", &error))?;
         }
         Ok(talk)
     }

@@ -1,9 +1,9 @@
 //! The kernel's side of [overlays](mosix_ebpf::overlay): the programs, their templates, and the files that run them.
 
-use super::sys;
 use crate::ProbeError;
 use aya::{Btf, Ebpf, maps::Map, programs::Iter};
 use mosix_ebpf::overlay::{File, TEMPLATES, Template, key};
+use mosix_sys::bpf;
 use std::{
     io,
     os::fd::{AsFd as _, OwnedFd},
@@ -37,12 +37,12 @@ impl Overlays {
     /// # Errors
     /// From the kernel; there may be too many.
     pub fn set(&self, pid: u32, file: File, template: &Template) -> io::Result<()> {
-        sys::update(self.templates.as_fd(), &key(pid, file), template)
+        bpf::update(self.templates.as_fd(), &key(pid, file), template)
     }
 
     /// Frees the templates of a process.
     pub fn remove(&self, pid: u32) {
-        File::ALL.into_iter().for_each(|file| sys::remove(self.templates.as_fd(), &key(pid, file)));
+        File::ALL.into_iter().for_each(|file| bpf::remove(self.templates.as_fd(), &key(pid, file)));
     }
 
     /// Creates `path` in a BPF file system as a file that prints the template. It keeps program and map alive without this process. Readers in other pid
@@ -51,6 +51,6 @@ impl Overlays {
     /// # Errors
     /// From the kernel.
     pub fn create(&self, pid: u32, file: File, path: &Path) -> io::Result<()> {
-        sys::pin(sys::iterate_task(self.programs[file as usize].as_fd(), pid)?.as_fd(), path)
+        bpf::pin(bpf::iterate_task(self.programs[file as usize].as_fd(), pid)?.as_fd(), path)
     }
 }

@@ -6,7 +6,7 @@
 use mosix_ebpf::{Plain, Traffic, Volume};
 use std::{collections::HashMap, hash::Hash, io, os::fd::BorrowedFd};
 
-use super::sys;
+use mosix_sys::bpf;
 
 /// Counters of an entry, which only grow.
 pub(super) trait Counts: Plain + Default + PartialEq {
@@ -44,11 +44,11 @@ impl<K: Plain + Eq + Hash, V: Counts> Readings<K, V> {
     /// From the kernel; the next reading gives what this one did not.
     pub(super) fn growth(&mut self, map: BorrowedFd<'_>) -> io::Result<Vec<(K, V)>> {
         let mut entries = HashMap::new();
-        sys::read(map, |key, value| {
+        bpf::read(map, |key, value| {
             entries.insert(key, value);
         })?;
         let (grown, quiet) = self.take(entries);
-        quiet.iter().for_each(|key| sys::remove(map, key));
+        quiet.iter().for_each(|key| bpf::remove(map, key));
         Ok(grown)
     }
 

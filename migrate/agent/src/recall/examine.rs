@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -79,6 +80,18 @@ pub(super) fn mapping(tid: i32, fd: i32) -> Option<String> {
         Keeper::FileServer => !path.is_absolute() || !is_writable(),
     };
     (!may_run).then(|| path.display().to_string())
+}
+
+/// mlock(2) of these addresses, or mlockall(2). This node drops the pages of a shared file whenever it must agree with home.
+pub(super) fn memory_lock(tid: i32, locked: Range<u64>) -> Option<String> {
+    let overlaps = |mapped: Range<u64>| mapped.start < locked.end && locked.start < mapped.end;
+    let text = procfs::text(tid, "maps").ok()?;
+    procfs::maps(&text).find(|entry| entry.is_shared_file() && entry.addresses().is_some_and(overlaps)).map(|entry| entry.name.to_owned())
+}
+
+/// timer_settime(2) with the `itimerspec` at this address.
+pub(super) fn timer(tid: i32, address: u64) -> Option<String> {
+    sys::read_words(tid, address).filter(|interval| *interval != [0, 0]).map(|_| "a periodic timer".to_owned())
 }
 
 /// flock(2).

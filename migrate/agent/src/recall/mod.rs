@@ -21,6 +21,7 @@ pub(crate) mod anchors;
 mod backlog;
 mod births;
 pub(crate) mod departure;
+mod descriptors;
 pub(crate) mod examine;
 mod fifos;
 pub(crate) mod forks;

@@ -47,7 +47,8 @@ fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_c
     let pipes = shared_descriptors(&files.pipes, placed);
     let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
     let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
-    if checks_code { filter::with_code_mappings(&program) } else { program }
+    let program = if checks_code { filter::with_code_mappings(&program) } else { program };
+    if is_home { program } else { filter::with_lists(&program) }
 }
 
 /// The file descriptors of the `shared` files, and those that programs commonly make duplicates of them.

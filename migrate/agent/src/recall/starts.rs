@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use mosix_attributes::command_line::CommandLine;
 use mosix_attributes::cpu;
+use mosix_attributes::patch::falling_clocks;
 use mosix_attributes::started::Patcher;
 use mosix_protocol::agent::HeldCall;
 
@@ -35,6 +36,7 @@ impl Starts {
             && (is_privileged(call.tid)
                 || DEBUGGERS.iter().any(|name| program.ends_with(name))
                 || compiles_for_another_cpu(call.tid)
+                || terms::published().keeps_cpu_clocks && !has_loader(call.tid) && falling_clocks(call.tid).is_some()
                 || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
         if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
             // After a failure the shim finds out what the program has chosen.
@@ -66,6 +68,11 @@ impl Starts {
         }
         None
     }
+}
+
+/// Spares the usual program a look at its file, which home would have to serve.
+fn has_loader(pid: i32) -> bool {
+    mosix_sys::procfs::text(pid, "maps").is_ok_and(|maps| maps.contains("/ld-linux-x86-64.so.2"))
 }
 
 fn compiles_for_another_cpu(pid: i32) -> bool {

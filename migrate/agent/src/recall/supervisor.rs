@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
 use anyhow::{Context, Result};
-use mosix_eligibility::calls::{self, Class, Decision, filter};
+use mosix_eligibility::calls::{self, Class, Decision, arguments, filter};
 use mosix_eligibility::io_uring;
 use mosix_protocol::agent::name_services::NameService;
 use mosix_protocol::agent::{HeldCall, Setup, Stay};
@@ -21,9 +21,10 @@ use nix::sched::{CloneFlags, setns};
 
 use super::backlog::Waiting;
 use super::births::Births;
+use super::descriptors::{self, Verdict};
 use super::forks::Forks;
 use super::kernel_files::Need;
-use super::kills::Forwarder;
+use super::kills::{Forwarder, is_of_guest};
 use super::listening::{self, Namespaces};
 use super::notifier::{Held, Notifier};
 use super::starts::Starts;
@@ -93,7 +94,8 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
         let is_recall = |call: &Held| calls::decide(call.number, &call.arguments, has_network) == Decision::Recall;
         for call in queued {
             match is_home {
-                _ if is(&call, libc::SYS_arch_prctl) && !is_recall(&call) => {
+                false if is_recall(&call) => answer(notifier, &call, has_network),
+                _ if is(&call, libc::SYS_arch_prctl) => {
                     starts.answer(notifier, &call, is_home).into_iter().for_each(|held| recall(notifier, &call, held, libc::EIO))
                 }
                 _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
@@ -157,6 +159,9 @@ impl Judge for Sorter {
         let queue = match calls::decide(call.number, &call.arguments, self.has_network) {
             _ if self.semaphores.as_ref().is_some_and(|semaphores| semaphores.take(call)) => return None,
             _ if buffers::touches_values(call.tid, number, &call.arguments) => &self.others,
+            Decision::Recall => &self.others,
+            Decision::Descriptor if descriptors::may_run_at_once(call) => return Some(Answer::Continue),
+            Decision::Process(index) if is_or_was_own(call.arguments[index] as i32, births) => return Some(Answer::Continue),
             _ if let Some(need) = self.paths.as_mut().and_then(|paths| paths.examine(call, births)) => match need {
                 Need::Home(held) => {
                     return Some(
@@ -182,6 +187,11 @@ impl Judge for Sorter {
     }
 }
 
+/// Whether a PID is invalid, or that of a process or thread of the guest, which may have ended.
+fn is_or_was_own(pid: i32, births: &Births) -> bool {
+    pid < 0 || is_of_guest(pid) || births.start_of(pid).is_some() && mosix_sys::procfs::status(pid).is_err()
+}
+
 /// The call fails if the thread for it has ended.
 fn pass_on<T>(queue: &Sender<T>, call: T) -> Option<Answer> {
     queue.send(call).err().map(|_| Answer::Return(-i64::from(libc::EIO)))
@@ -197,6 +207,15 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     let object = match calls::decide(call.number, &call.arguments, has_network) {
         Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
         Decision::Recall | Decision::Socket | Decision::Clone => Some(String::new()),
+        Decision::Process(index) => Some(format!("process {}", call.arguments[index] as i32)),
+        Decision::Descriptor => match descriptors::judge(call) {
+            Verdict::Run => None,
+            Verdict::Fail(errno) => return notifier.fail(call, errno),
+            Verdict::Recall(file) => Some(file.display().to_string()),
+        },
+        Decision::MemoryLock if i64::from(call.number) == libc::SYS_mlockall => examine::memory_lock(tid, 0..u64::MAX),
+        Decision::MemoryLock => examine::memory_lock(tid, first..first.saturating_add(second)),
+        Decision::Timer => examine::timer(tid, third),
         Decision::SharedMapping => examine::mapping(tid, fifth as i32),
         Decision::Lock => examine::lock(tid, first as i32),
         Decision::Connect => match examine::connection(tid, second, third) {
@@ -214,7 +233,9 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     let Some(object) = object else { return notifier.run(call) };
     let class = calls::find(call.number).map(|row| row.class);
     // Programs have a way around a call that the kernel lacks; other errors they report.
-    let errno = if matches!(class, Some(Class::RecallIf(_))) { libc::EIO } else { libc::ENOSYS };
+    let errno = if matches!(class, None | Some(Class::Recall | Class::RecallForGood)) { libc::ENOSYS } else { libc::EIO };
+    let unlisted = arguments::unlisted(call.number, &call.arguments);
+    let name = unlisted.as_ref().map_or(name.clone(), |argument| format!("{name} with {argument}"));
     let mut held = HeldCall::new(&name, &object, calls::is_for_good(call.number, &call.arguments));
     held.excludes_tracer = calls::excludes_tracer(call.number, &call.arguments);
     // A worker maps its pool's semaphores when it starts, and can then leave with them.
@@ -223,6 +244,10 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     }
     // libuv creates its rings when it starts, and they can move. After its first socket, a program leaves with home's network.
     if [libc::SYS_io_uring_setup, libc::SYS_socket].contains(&call.number.into()) {
+        held.stay = Stay::IfRepeated;
+    }
+    // Most such calls only ask a question. After any other, the check at the stop keeps the process at home.
+    if unlisted.is_some() && held.stay != Stay::ForGood {
         held.stay = Stay::IfRepeated;
     }
     recall(notifier, call, held, errno);

@@ -1,5 +1,6 @@
 //! The limit on open files (`ulimit -n`), which is raised for who is dumped and has no descriptor left: the copy gets the one from before.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::ImageError;
@@ -16,15 +17,16 @@ pub struct Limit {
     pub hard: u64,
 }
 
-/// Gives all processes in the image folder `dir` that have a raised limit the one from before. `raised` has both.
+/// Gives processes in the image directory `dir` their `own` limits.
 ///
 /// # Errors
 /// An image cannot be read or written.
-pub fn give_back(dir: &Path, raised: &[(Limit, Limit)]) -> Result<(), ImageError> {
+pub fn give_back(dir: &Path, own: &BTreeMap<i32, Limit>) -> Result<(), ImageError> {
     let mut cores = Cores::read(dir)?;
-    for limit in cores.edit().filter_map(|(_, core)| core.tc.as_mut()?.rlimits.as_mut()?.rlimits.get_mut(OPEN_FILES)) {
-        if let Some((_, before)) = raised.iter().find(|(now, _)| (now.soft, now.hard) == (limit.cur, limit.max)) {
-            (limit.cur, limit.max) = (before.soft, before.hard);
+    for (pid, core) in cores.edit() {
+        let limit = core.tc.as_mut().and_then(|task| task.rlimits.as_mut()?.rlimits.get_mut(OPEN_FILES));
+        if let Some((limit, own)) = limit.zip(own.get(&pid)) {
+            (limit.cur, limit.max) = (own.soft, own.hard);
         }
     }
     cores.save()
@@ -44,9 +46,9 @@ mod tests {
             let rlimits = (0..16).map(|resource| Rlimit { cur: if resource == OPEN_FILES { files } else { 87 }, max: 100 }).collect();
             Core { tc: Some(TaskCore { rlimits: Some(TaskRlimits { rlimits }), ..TaskCore::default() }), ..Core::default() }
         };
-        for (before, after) in [(87, 64), (90, 90)] {
-            cores::write(dir.path(), 7, core(before));
-            give_back(dir.path(), &[(limit(87), limit(64))]).unwrap();
+        for (pid, after) in [(7, 64), (8, 87)] {
+            cores::write(dir.path(), 7, core(87));
+            give_back(dir.path(), &BTreeMap::from([(pid, limit(64))])).unwrap();
             assert_eq!(cores::of_thread(dir.path(), 7).unwrap(), core(after));
         }
     }

@@ -33,6 +33,8 @@ pub struct Signals {
     pub is_stopped: bool,
     /// An alarm is set (`ITIMER_REAL`) that is still to come.
     pub has_alarm: bool,
+    /// A periodic POSIX timer sends signals. The kernel does not show its overruns.
+    pub counts_overruns: bool,
 }
 
 /// The signal mask of a thread.
@@ -70,7 +72,9 @@ pub fn signals(dir: &Path) -> Result<BTreeMap<i32, Signals>, ImageError> {
     for (pid, core) in Cores::read(dir)?.iter() {
         if let Some(process) = &core.tc {
             let has_alarm = process.timers.as_ref().is_some_and(|timers| (timers.real.vsec, timers.real.vusec) != (0, 0));
-            all.insert(pid, Signals { pending: pending(core), is_stopped: process.task_state == STOPPED, has_alarm });
+            let mut timers = process.timers.iter().flat_map(|timers| &timers.posix);
+            let counts_overruns = timers.any(|it| (it.isec, it.insec) != (0, 0) && it.it_sigev_notify != libc::SIGEV_NONE as u32);
+            all.insert(pid, Signals { counts_overruns, pending: pending(core), is_stopped: process.task_state == STOPPED, has_alarm });
         }
     }
     Ok(all)
@@ -150,7 +154,7 @@ mod tests {
         let wanted = [35, 35, libc::SIGTERM].map(|signo| Pending { signo, code: -signo });
         let wanted = [
             (7, Signals { pending: wanted.to_vec(), ..Signals::default() }),
-            (9, Signals { pending: Vec::new(), is_stopped: true, has_alarm: true }),
+            (9, Signals { pending: Vec::new(), is_stopped: true, has_alarm: true, counts_overruns: false }),
         ];
         assert_eq!(signals(dir.path()).unwrap(), BTreeMap::from(wanted));
     }

@@ -7,6 +7,7 @@ mod home_memory;
 use mosix_sys::guest_tracer;
 use mosix_sys::seccomp::NATIVE_ARCH;
 
+use super::arguments::{Form, LISTS, List, all_bits};
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
@@ -203,6 +204,37 @@ pub fn with_deadlines(program: &[u8]) -> Vec<u8> {
     prepend_native(waits.into_iter().flat_map(|(number, body)| if_call(number, body)).collect(), program)
 }
 
+/// Makes `program` hold the calls with an argument that is not on its list. No exemption must be added afterwards.
+#[must_use]
+pub fn with_lists(program: &[u8]) -> Vec<u8> {
+    let calls = LISTS.iter().flat_map(|list| list.calls.iter().map(move |(number, index)| (*number as u32, hold_unlisted(list, *index))));
+    let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
+    for (number, body) in calls {
+        native.push(Instruction(IF_EQUAL, 0, body.len() as u8 + 1, number));
+        native.extend(body.into_iter().chain([Instruction(LOAD, 0, 0, NUMBER)]));
+    }
+    let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 1, 0, NATIVE_ARCH), Instruction(JUMP, 0, 0, native.len() as u32)];
+    head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
+}
+
+/// Continues behind these instructions if the argument is listed.
+fn hold_unlisted(list: &List, index: usize) -> Vec<Instruction> {
+    // The distance of each jump to the end is known when all that follows it has been built.
+    let add = |rest: Vec<Instruction>, (_, value): &(&str, u32)| match list.form {
+        Form::SocketOption => {
+            let (level, name) = (Instruction(IF_EQUAL, 0, 2, value >> 16), Instruction(IF_EQUAL, rest.len() as u8, 0, value & 0xffff));
+            [vec![load(index), level, load(index + 1), name], rest].concat()
+        }
+        _ => [vec![Instruction(IF_EQUAL, rest.len() as u8, 0, *value)], rest].concat(),
+    };
+    let comparisons = || list.entries.iter().rfold(vec![HOLD], add);
+    match list.form {
+        Form::Flags => vec![load(index), Instruction(IF_ANY_BIT, 0, 1, !all_bits(list.entries)), HOLD],
+        Form::Choice(mask) => [vec![load(index), Instruction(AND, 0, 0, mask)], comparisons()].concat(),
+        Form::SocketOption => comparisons(),
+    }
+}
+
 /// Makes `program` hold each mmap(2) that maps a file as code.
 #[must_use]
 pub fn with_code_mappings(program: &[u8]) -> Vec<u8> {
@@ -314,12 +346,29 @@ mod tests {
 
     #[test]
     fn the_program_holds_exactly_what_the_table_does_not_let_run() {
-        let program = away();
+        let program = with_lists(&away());
         let x32 = 0x4000_0000;
         for number in (0..600).chain([x32, x32 + 1, u32::MAX]) {
             for argument in [0, 1, 2, 3, 8, 21, 0x21, 59, 0x80, 1024, 1026, 0x1023, 0x1000_0000, u32::MAX] {
                 let runs = decide(number, &[argument.into(); 6], false) == Decision::Run;
                 assert_eq!(is_held(&program, NATIVE_ARCH, number, argument), !runs, "call {number} with {argument:#x}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_program_and_the_lists_agree_on_each_entry_and_its_neighbours() {
+        let program = with_lists(&encode(vec![ALLOW]));
+        for (list, (number, index)) in LISTS.iter().flat_map(|list| list.calls.iter().map(move |call| (list, *call))) {
+            for (value, change) in list.entries.iter().flat_map(|(_, value)| (0..=32).map(move |bit| (*value, (1_u64 << bit) as u32))) {
+                let (mut arguments, value) = ([0; 6], u64::from(value ^ change));
+                match list.form {
+                    Form::SocketOption => arguments[index..=index + 1].copy_from_slice(&[value >> 16, value & 0xffff]),
+                    _ => arguments[index] = value,
+                }
+                let is_held = mosix_sys::seccomp::evaluate(&program, NATIVE_ARCH, number as u32, arguments) == Some(HOLD.3);
+                assert_eq!(is_held, crate::calls::arguments::unlisted(number as u32, &arguments).is_some(), "{number} {arguments:x?}");
+                assert!(change != 0 || !is_held);
             }
         }
     }

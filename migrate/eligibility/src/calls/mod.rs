@@ -1,12 +1,15 @@
 //! What each system call of a process means while it runs on another node than its home.
 //!
 //! [`TABLE`] gives each call of x86-64 a [`Class`]. There is no class in which a resource of the holder answers: a call without a row is a recall.
+//! So is one with an argument that is not on its list in [`arguments`].
 //! [`filter`] turns the table into the seccomp program of a guest, and [`decide`] says what becomes of a call that the program has held.
 //!
 //! Calls that take a path are served as far as the path leads to home; `mosix_protocol::agent::paths` has that table. The supervisor
 //! examines their paths and corrects their results: see [`filter::STAT_CALLS`] and [`filter::LOOKUP_CALLS`].
 
+pub mod arguments;
 pub mod filter;
+pub(crate) mod socket_options;
 mod table;
 
 pub use table::{CLONE3_RECALLS, COMPAT_RECALLS, TABLE};
@@ -93,6 +96,14 @@ pub enum Decision {
     Signal,
     /// io_uring_enter(2): it runs if it submits only epoll_ctl(2) operations.
     Ring,
+    /// It runs if the descriptor is one for which this node gives home's answer.
+    Descriptor,
+    /// It runs if the argument with this index names a process or thread of the guest.
+    Process(usize),
+    /// It runs unless it locks a shared mapping of a file.
+    MemoryLock,
+    /// timer_settime(2): it runs unless it makes the timer periodic. No move could carry the overruns.
+    Timer,
 }
 
 /// A row of [`TABLE`].
@@ -122,6 +133,7 @@ pub fn name(number: u32) -> String {
 #[must_use]
 pub fn decide(number: u32, arguments: &[u64; 6], has_network: bool) -> Decision {
     match find(number).map(|call| call.class) {
+        _ if arguments::unlisted(number, arguments).is_some() => Decision::Recall,
         None | Some(Class::Recall | Class::RecallForGood) => Decision::Recall,
         Some(Class::RecallIf(Condition { held, then })) if held.holds(arguments) => match then {
             Decision::Socket if has_network && is_steered(arguments) => Decision::Run,
@@ -136,7 +148,8 @@ pub fn decide(number: u32, arguments: &[u64; 6], has_network: bool) -> Decision 
 #[must_use]
 pub fn is_for_good(number: u32, arguments: &[u64; 6]) -> bool {
     // Programs that inherit a filter are not patched.
-    let is_filter = matches!((i64::from(number), arguments[0] as i32), (libc::SYS_seccomp, _) | (libc::SYS_prctl, libc::PR_SET_SECCOMP));
+    let is_filter =
+        matches!((i64::from(number), arguments[0] as i32), (libc::SYS_seccomp, 0 | 1) | (libc::SYS_prctl, libc::PR_SET_SECCOMP));
     is_filter || excludes_tracer(number, arguments) || find(number).is_some_and(|call| call.class == Class::RecallForGood)
 }
 

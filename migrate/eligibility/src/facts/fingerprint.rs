@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use mosix_sys::procfs::{self, MapEntry};
+use mosix_sys::sys;
 
 use super::{FactsError, Proc, UnixSocket, unix};
+use crate::calls::socket_options;
 
 /// Descriptors, children, directories, what Unix sockets are connected to, and the mappings that are not plain memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +32,10 @@ impl Fingerprint {
         for number in proc.numbers("fd")? {
             let found = proc.link(&format!("fd/{number}")).and_then(|link| Ok((link, proc.text(&format!("fdinfo/{number}"))?)));
             match found {
-                Ok((link, info)) => drop(descriptors.insert(number, (link, lasting(&info)))),
+                Ok((link, info)) => {
+                    let socket = link.starts_with("socket:").then(|| sys::fd_of(pid, number).ok()).flatten();
+                    descriptors.insert(number, (link, lasting(&info) + socket.as_ref().and_then(socket_options::lost).unwrap_or_default()));
+                }
                 Err(FactsError::Gone { .. }) => {}
                 Err(error) => return Err(error),
             }

@@ -163,6 +163,9 @@ fn oddity(copy: &OwnedFd, groups: &[(u32, IpAddr)]) -> Option<String> {
     if getsockopt(copy, sockopt::Broadcast).unwrap_or_default() {
         return Some("it may send to all machines of a network at once (SO_BROADCAST)".to_owned());
     }
+    if let Some(option) = crate::calls::socket_options::lost(copy) {
+        return Some(format!("its copy would lack the option {option}"));
+    }
     let joined = groups.iter().find(|(interface, group)| sys::has_joined(copy, *interface, *group));
     joined.map(|(_, group)| format!("it has joined the multicast group {group}"))
 }

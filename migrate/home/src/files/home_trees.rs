@@ -17,7 +17,7 @@ use mosix_commit::MigrationId;
 use mosix_eligibility::eligible::Plan;
 use mosix_files::protocol::{Done, UserCall};
 use mosix_files::trees::protocol::{Call, Changes, EXECUTES, Outcome, User};
-use mosix_files::trees::{Held, Homecoming, Rights, ServedFile, Trees, has_news, mounts_version};
+use mosix_files::trees::{Held, Homecoming, OpenFiles, Rights, ServedFile, Trees, has_news, mounts_version};
 use mosix_files::{Answer, Originals};
 use mosix_protocol::agent::paths::{Class, class_of};
 use mosix_protocol::agent::{HeldCall, Stamp};
@@ -66,6 +66,7 @@ struct Group {
     deputy: mpsc::Sender<Event>,
     collector: Rc<Collector>,
     held: OnceCell<Arc<Held>>,
+    open_files: OpenFiles,
     /// See [`Activity::opens`].
     opens: Arc<Notify>,
     connected: RefCell<Vec<Weak<Connected>>>,
@@ -97,9 +98,10 @@ impl Group {
                     .is_ok()
             });
         };
+        let open_files = self.open_files.clone();
         let new = move || {
             let held = earlier.unwrap_or_default();
-            held.pass_to(&pids);
+            held.pass_to(&pids, open_files);
             held.on_opener(fetch);
             Ok(held)
         };
@@ -152,6 +154,7 @@ impl HomeTrees {
                 deputy,
                 collector,
                 held: OnceCell::new(),
+                open_files: OpenFiles::default(),
                 opens: Arc::default(),
                 connected: RefCell::default(),
             }),
@@ -165,6 +168,11 @@ impl HomeTrees {
 
     pub(super) fn activity(&self) -> Activity {
         Activity { served: self.folders.clone(), opens: self.group.opens.clone() }
+    }
+
+    /// CRIU may open these as root at the destination.
+    pub(crate) fn open_files(&self) -> OpenFiles {
+        self.group.open_files.clone()
     }
 
     /// See [`Held::has_exclusive_mappings`].

@@ -21,6 +21,7 @@ use mosix_criu::images::signals::{Signals, signals};
 use mosix_criu::{Criu, DumpOptions, DumpRequest};
 use mosix_eligibility::eligible::Plan;
 use mosix_eligibility::facts::Fingerprint;
+use mosix_files::trees::OpenFiles;
 use mosix_pages::Source;
 use mosix_protocol::agent::Carried;
 use mosix_runtime::attributes;
@@ -65,6 +66,8 @@ pub(crate) struct Body {
     attributes: Arc<Group>,
     /// Set if the group has sockets.
     gate: Option<PacketGate>,
+    /// Recorded at the freeze.
+    open_files: OpenFiles,
     criu: Criu,
     tls: Tls,
     deadline: Duration,
@@ -90,6 +93,7 @@ impl Body {
             found: Arc::new(Mutex::new(plan.clone())),
             attributes: attributes::of_home(node),
             gate: None,
+            open_files: OpenFiles::default(),
             criu: node.criu.clone(),
             tls: node.tls.clone(),
             deadline: node.config.move_timeout(),
@@ -97,9 +101,9 @@ impl Body {
         }
     }
 
-    /// Adds the gate that controls the packets for the group's sockets.
-    pub(crate) fn with(self, gate: Option<PacketGate>) -> Self {
-        Self { gate, ..self }
+    /// Adds the gate that controls the packets for the group's sockets, and the record of its open files.
+    pub(crate) fn with(self, gate: Option<PacketGate>, open_files: OpenFiles) -> Self {
+        Self { gate, open_files, ..self }
     }
 
     pub(crate) fn attributes(&self) -> &Group {
@@ -282,6 +286,7 @@ impl Dumper for SourceDumper<'_> {
                                 .into(),
                         );
                     }
+                    body.open_files.record(&socket_owners());
                     let placeholders = body.borrowed().into_iter().map(|(pid, _)| pid).collect();
                     let carried = Carried { max_tid: highest_thread(&held), sockets: body.sockets(), placeholders, ..Carried::default() };
                     DumpStage::Held { since, carried }

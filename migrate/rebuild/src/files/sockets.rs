@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use mosix_criu::images::messages::{InetSk, SkOpts, UnixSk};
-use mosix_sys::sys::set_socket_option;
+use mosix_sys::sys::{set_socket_option, socket_option};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{SocketType, getpeername, getsockname, listen};
 
@@ -37,10 +37,11 @@ pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSk, opened: &mut O
     };
     let Some(original) = (wanted.src_port != 0 && (listens || is_udp)).then(|| of_stubs(tree, b"socket:[").find(is_original)).flatten()
     else {
-        let reuses_address = wanted.opts.reuseaddr();
+        let (reuses_address, reuses_port) = (wanted.opts.reuseaddr(), wanted.opts.so_reuseport());
         if !is_udp && wanted.dst_port != 0 {
             opened.at_commit(id, move |socket| {
                 set_socket_option(socket, libc::SOL_TCP, libc::TCP_REPAIR, 0)?;
+                sockopt::set_socket_reuseport(socket, reuses_port)?;
                 Ok(sockopt::set_socket_reuseaddr(socket, reuses_address)?)
             });
         }
@@ -51,6 +52,7 @@ pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSk, opened: &mut O
     ensure!(is_alone && wanted.opts.so_filter.is_empty(), "it is a socket that shares its port, or has a packet filter");
     opened.add(id, original);
     let (flags, backlog, options) = (wanted.flags.cast_signed(), wanted.backlog.cast_signed(), wanted.opts.clone());
+    let numbers = listed_options(wanted);
     opened.at_commit(id, move |socket| {
         if listens {
             listen(socket, backlog)?;
@@ -61,10 +63,45 @@ pub(super) fn provide_inet(tree: &Tree, id: u32, wanted: &InetSk, opened: &mut O
         // This filter has dropped all packets while the process was away.
         set_socket_option(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, 0)?;
         update(socket, flags, &options)?;
-        sockopt::set_socket_keepalive(socket, options.so_keepalive())?;
-        options.int_opts.as_chunks().0.iter().try_for_each(|[level, name, value]| set_socket_option(socket, *level, *name, *value))
+        sockopt::set_socket_linger(socket, options.so_linger.map(|seconds| Duration::from_secs(seconds.into())))?;
+        // Setting a buffer or a keepalive parameter, even to its default, ends the kernel's tuning. A socket of another kind lacks the option.
+        let has_other =
+            |(level, name, value): &&(i32, i32, i32)| socket_option(socket, *level, *name).is_ok_and(|now| now != value.to_ne_bytes());
+        numbers.iter().filter(has_other).try_for_each(|&(level, name, value)| match (level, name) {
+            (libc::SOL_SOCKET, libc::SO_SNDBUF) => set_socket_option(socket, level, libc::SO_SNDBUFFORCE, value / 2),
+            (libc::SOL_SOCKET, libc::SO_RCVBUF) => set_socket_option(socket, level, libc::SO_RCVBUFFORCE, value / 2),
+            _ => set_socket_option(socket, level, name, value),
+        })
     });
     Ok(true)
+}
+
+/// Level, name and value of the integer options that a guest may change.
+fn listed_options(wanted: &InetSk) -> Vec<(i32, i32, i32)> {
+    use libc::*;
+    let (options, tcp) = (&wanted.opts, wanted.tcp_opts.unwrap_or_default());
+    let fields = [
+        (SOL_SOCKET, SO_REUSEADDR, options.reuseaddr().into()),
+        (SOL_SOCKET, SO_REUSEPORT, options.so_reuseport().into()),
+        (SOL_SOCKET, SO_KEEPALIVE, options.so_keepalive().into()),
+        (SOL_SOCKET, SO_SNDBUF, options.so_sndbuf),
+        (SOL_SOCKET, SO_RCVBUF, options.so_rcvbuf),
+        (SOL_TCP, TCP_NODELAY, tcp.nodelay().into()),
+        (SOL_TCP, TCP_CORK, tcp.cork().into()),
+    ];
+    let tos = (wanted.family == AF_INET as u32).then(|| wanted.ip_opts.as_ref().map_or(0, |ip| ip.tos()));
+    let optional = [
+        (SOL_IP, IP_TOS, tos),
+        (SOL_TCP, TCP_KEEPIDLE, tcp.keepidle),
+        (SOL_TCP, TCP_KEEPINTVL, tcp.keepintvl),
+        (SOL_TCP, TCP_KEEPCNT, tcp.keepcnt),
+    ];
+    // The images have these only if they are not 0.
+    let sparse = [(SOL_IP, IP_RECVERR), (SOL_IPV6, IPV6_RECVERR), (SOL_IPV6, IPV6_TCLASS), (SOL_TCP, TCP_USER_TIMEOUT), (SOL_TCP, TCP_INQ)];
+    let stored =
+        |(level, name)| (level, name, options.int_opts.as_chunks::<3>().0.iter().find(|it| it[..2] == [level, name]).map_or(0, |it| it[2]));
+    let present = fields.into_iter().chain(optional.into_iter().filter_map(|(level, name, value)| Some((level, name, value?))));
+    present.map(|(level, name, value)| (level, name, value.cast_signed())).chain(sparse.map(stored)).collect()
 }
 
 pub(super) fn update_unix(socket: &File, flags: i32, options: &SkOpts) -> io::Result<()> {

@@ -35,7 +35,7 @@ const LOCAL: [&str; 26] = [
 /// Exceptions, and a link to the mount table.
 const HOME: [&str; 2] = ["/proc/sys/kernel/random/boot_id", "/etc/mtab"];
 /// The files in the directory of a process that describe its machine.
-const OF_MACHINE: [&str; 4] = ["mountinfo", "mounts", "mountstats", "net"];
+const OF_MACHINE: [&str; 5] = ["mountinfo", "mounts", "mountstats", "net", "ns"];
 
 /// What a path describes.
 #[derive(Debug, PartialEq, Eq)]

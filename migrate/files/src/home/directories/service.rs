@@ -245,7 +245,7 @@ impl Queue {
 pub struct Held {
     files: Mutex<Vec<HeldFile>>,
     /// Those that it had open when it left.
-    at_departure: Mutex<Vec<HeldFile>>,
+    at_departure: Mutex<OpenFiles>,
     /// What CRIU has made last. It restores a deleted file anew, and opens it as the group had it: perhaps one that nobody may write.
     made: Mutex<VecDeque<Inode>>,
     pub(super) guards: Guards,
@@ -288,21 +288,26 @@ impl HeldFile {
     }
 }
 
-impl Held {
-    /// What these processes, which are about to leave home, have open. May wait for a disk.
-    pub fn by(pids: &[i32]) -> Self {
-        let held = Self::default();
-        held.pass_to(pids);
-        held
+/// The files that a group has open at home. Its clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct OpenFiles(Arc<Mutex<Option<Vec<HeldFile>>>>);
+
+impl OpenFiles {
+    /// Replaces them by those of these frozen processes. May wait for a disk.
+    pub fn record(&self, pids: &[i32]) {
+        *lock(&self.0) = Some(Self::of(pids));
     }
 
-    /// The same for the next group of an environment. The last one must have ended without locks and mappings.
-    pub fn pass_to(&self, pids: &[i32]) {
-        let of = |pid: &i32| {
-            let pid = *pid;
-            procfs::fds(pid).unwrap_or_default().into_iter().filter_map(move |fd| HeldFile::at(pid, fd))
-        };
-        *lock(&self.at_departure) = pids.iter().flat_map(of).collect();
+    fn of(pids: &[i32]) -> Vec<HeldFile> {
+        pids.iter().flat_map(|&pid| procfs::fds(pid).unwrap_or_default().into_iter().filter_map(move |fd| HeldFile::at(pid, fd))).collect()
+    }
+}
+
+impl Held {
+    /// Serves a group that is about to leave home. In an environment, the last one must have ended without locks and mappings. May wait for a disk.
+    pub fn pass_to(&self, pids: &[i32], open: OpenFiles) {
+        lock(&open.0).get_or_insert_with(|| OpenFiles::of(pids));
+        *lock(&self.at_departure) = open;
         self.guards.set_own(pids);
     }
 
@@ -338,7 +343,8 @@ impl Held {
     pub(super) fn allows(&self, (device, inode): (u64, u64), access: i32) -> bool {
         let (reads, writes) = (access != libc::O_WRONLY, access != libc::O_RDONLY);
         let same = |held: &&HeldFile| (held.device, held.inode) == (device, inode);
-        let allows = |files| lock::<Vec<_>>(files).iter().filter(same).any(|held| (held.reads || !reads) && (held.writes || !writes));
-        allows(&self.files) || allows(&self.at_departure)
+        let allows = |files: &[HeldFile]| files.iter().filter(same).any(|held| (held.reads || !reads) && (held.writes || !writes));
+        let at_departure = lock(&self.at_departure).clone();
+        allows(&lock(&self.files)) || lock(&at_departure.0).as_deref().is_some_and(allows)
     }
 }

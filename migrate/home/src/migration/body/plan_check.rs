@@ -90,6 +90,11 @@ impl Check for StillAsPlanned<'_> {
     }
 
     fn held(&self) -> Result<Vec<Placed>> {
+        if let Some((pid, _)) = self.body.signals.lock().iter().find(|(_, signals)| signals.counts_overruns) {
+            bail!(
+                "process {pid} has a periodic POSIX timer, which would miss periods in a move: it can move when it has stopped the timer"
+            );
+        }
         let seen = std::mem::take(&mut *self.seen.lock());
         let known = placed(&self.body.found());
         if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&known, &seen) || !all_exist(&known, &seen) {

@@ -1,9 +1,14 @@
 //! The system calls of bpf(2) that the loader library does not have: attaching a program whose descriptor is at hand (the library
 //! wants its whole object), iterators over one task, and reading or emptying a map in one call.
 
+use crate::btf::{Btf, VMLINUX};
+use aya::{Ebpf, EbpfLoader};
 use mosix_ebpf::{Plain, from_bytes, overlay::Template};
+use nix::sys::signal::SigSet;
 use std::{
+    error::Error,
     ffi::CString,
+    fs::File,
     io,
     os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd},
     os::unix::ffi::OsStrExt as _,
@@ -14,6 +19,7 @@ const BPF_RAW_TRACEPOINT_OPEN: libc::c_long = 17;
 const BPF_MAP_UPDATE_ELEM: libc::c_long = 2;
 const BPF_OBJ_PIN: libc::c_long = 6;
 const BPF_LINK_CREATE: libc::c_long = 28;
+const BPF_ITER_CREATE: libc::c_long = 33;
 const BPF_TRACE_ITER: u32 = 28;
 const BPF_MAP_DELETE_ELEM: libc::c_long = 3;
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
@@ -86,7 +92,7 @@ fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i32> {
 ///
 /// # Errors
 /// From the kernel.
-pub(super) fn attach(program: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub fn attach(program: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let mut attributes = RawTracepoint { name: 0, prog_fd: program.as_raw_fd() as u32, pad: 0, cookie: 0 };
     let link = bpf(BPF_RAW_TRACEPOINT_OPEN, &mut attributes)?;
     // SAFETY: a new descriptor that nobody else has.
@@ -97,7 +103,7 @@ pub(super) fn attach(program: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// From the kernel; entries taken out before are lost.
-pub(super) fn drain<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K, V)) -> io::Result<()> {
+pub fn drain<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K, V)) -> io::Result<()> {
     in_batches(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, each)
 }
 
@@ -105,15 +111,41 @@ pub(super) fn drain<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K,
 ///
 /// # Errors
 /// From the kernel.
-pub(super) fn read<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K, V)) -> io::Result<()> {
+pub fn read<K: Plain, V: Plain>(map: BorrowedFd<'_>, each: impl FnMut(K, V)) -> io::Result<()> {
     in_batches(BPF_MAP_LOOKUP_BATCH, map, each)
 }
 
-/// Attaches a loaded `iter/task` program to one thread.
+/// Loads an `object` whose global `OFFSETS` gets those of the kernel's `fields`, each named with its structure. `finish` loads its programs.
+pub(crate) fn load(
+    object: &[u8],
+    fields: &[(&str, &str)],
+    finish: impl FnOnce(&mut Ebpf) -> Result<(), Box<dyn Error + Send + Sync>> + Send,
+) -> io::Result<Ebpf> {
+    let load = || -> Result<_, Box<dyn Error + Send + Sync>> {
+        // A signal would interrupt the verifier.
+        SigSet::all().thread_block()?;
+        let types = std::fs::read(VMLINUX).map_err(|error| format!("{VMLINUX}: {error}"))?;
+        let types = Btf::parse(&types, &fields.iter().map(|(structure, _)| *structure).collect::<Vec<_>>())?;
+        let offsets = fields.iter().map(|(structure, field)| types.offset(structure, field)).collect::<Result<Vec<u32>, _>>()?;
+        let mut ebpf = EbpfLoader::new().btf(None).override_global("OFFSETS", offsets.as_slice(), true).load(object)?;
+        finish(&mut ebpf).map(|()| ebpf)
+    };
+    let joined = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, load).map(|thread| thread.join()))?;
+    joined.map_err(|_| io::Error::other("the BPF loader has panicked"))?.map_err(io::Error::other)
+}
+
+/// Opens the output of an attached iterator.
+pub(crate) fn open_iterator(link: BorrowedFd<'_>) -> io::Result<File> {
+    let output = bpf(BPF_ITER_CREATE, &mut [link.as_raw_fd() as u32, 0])?;
+    // SAFETY: a new descriptor that nobody else has.
+    Ok(unsafe { File::from_raw_fd(output) })
+}
+
+/// Attaches a loaded `iter/task` or `iter/task_vma` program to one thread.
 ///
 /// # Errors
 /// From the kernel.
-pub(super) fn iterate_task(program: BorrowedFd<'_>, tid: u32) -> io::Result<OwnedFd> {
+pub fn iterate_task(program: BorrowedFd<'_>, tid: u32) -> io::Result<OwnedFd> {
     // `union bpf_iter_link_info`, member `task`.
     let task = [tid, 0, 0, 0];
     let mut attributes = IteratorLink {
@@ -132,7 +164,7 @@ pub(super) fn iterate_task(program: BorrowedFd<'_>, tid: u32) -> io::Result<Owne
 ///
 /// # Errors
 /// From the kernel.
-pub(super) fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
+pub fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     bpf(BPF_OBJ_PIN, &mut Pin { pathname: path.as_ptr() as u64, bpf_fd: object.as_raw_fd() as u32, file_flags: 0 }).map(drop)
 }
@@ -141,13 +173,13 @@ pub(super) fn pin(object: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// From the kernel.
-pub(super) fn update(map: BorrowedFd<'_>, key: &u32, template: &Template) -> io::Result<()> {
+pub fn update(map: BorrowedFd<'_>, key: &u32, template: &Template) -> io::Result<()> {
     let (key, value) = (std::ptr::from_ref(key) as u64, std::ptr::from_ref(template) as u64);
     bpf(BPF_MAP_UPDATE_ELEM, &mut Element { map_fd: map.as_raw_fd() as u32, pad: 0, key, value, flags: 0 }).map(drop)
 }
 
 /// Removes an entry, if it is there.
-pub(super) fn remove<K>(map: BorrowedFd<'_>, key: &K) {
+pub fn remove<K>(map: BorrowedFd<'_>, key: &K) {
     let key = std::ptr::from_ref(key) as u64;
     let mut attributes = Element { map_fd: map.as_raw_fd() as u32, pad: 0, key, value: 0, flags: 0 };
     let _gone_already = bpf(BPF_MAP_DELETE_ELEM, &mut attributes);
