@@ -91,7 +91,10 @@ static void memory(void) {
     EACH(even, MADV_SEQUENTIAL, MADV_DOFORK, MADV_NOHUGEPAGE, MADV_DODUMP, MADV_KEEPONFORK) if (turn % 2 == 0) S(madvise, kept, PAGE, even);
 
     EACH(flag, MAP_32BIT, MAP_GROWSDOWN, MAP_DENYWRITE, MAP_NORESERVE, MAP_POPULATE, MAP_STACK) S(munmap, V(mmap, 0, PAGE, RW, PRIVATE | flag, -1), PAGE);
-    EACH(kind, MAP_SHARED, 8) S(munmap, V(mmap, 0, PAGE, RW, MAP_ANONYMOUS | kind, -1), PAGE);
+    EACH(kind, MAP_SHARED, 8) {
+        char *own = (char *)V(mmap, 0, PAGE, RW, MAP_ANONYMOUS | kind, -1);
+        if (own != MAP_FAILED) *own = 1, S(madvise, own, PAGE, MADV_REMOVE), say("%d\n", *own), S(munmap, own, PAGE);
+    }
     char *page = (char *)V(mmap, 0, 3 * PAGE, RW, PRIVATE, -1);
     EACH(flag, MAP_FIXED, MAP_FIXED_NOREPLACE) V(mmap, page, PAGE, RW, PRIVATE | flag, -1);
     EACH(advice, MADV_NORMAL, MADV_WILLNEED, MADV_DONTNEED, MADV_COLD, MADV_PAGEOUT, 22, 23, -1) *page = 1, S(madvise, page, PAGE, advice), say("%d\n", *page);
@@ -146,7 +149,7 @@ static void threads(void) {
     static char stack[1 << 16];
     int word = 0, other = 0, pidfd;
     long child, head, own = gettid(), ids = CLONE_PARENT_SETTID | CLONE_CHILD_SETTID | CLONE_CHILD_CLEARTID;
-    EACH(op, FUTEX_WAIT, FUTEX_WAKE, FUTEX_REQUEUE, FUTEX_CMP_REQUEUE, FUTEX_WAKE_OP) S(futex, &word, op | FUTEX_PRIVATE_FLAG, 1, &zero, &other);
+    EACH(op, FUTEX_WAIT, FUTEX_WAKE, FUTEX_REQUEUE, FUTEX_CMP_REQUEUE, FUTEX_WAKE_OP) S(futex, &word, op | FUTEX_PRIVATE_FLAG, 1, op == FUTEX_WAIT ? &zero : 0, &other);
     EACH(op, FUTEX_WAIT_BITSET, FUTEX_WAKE_BITSET) S(futex, &word, op, 0, &zero, 0, -1);
     EACH(op, FUTEX_LOCK_PI, FUTEX_TRYLOCK_PI, 13) S(futex, &word, op), say("%d\n", word == own), S(futex, &word, FUTEX_UNLOCK_PI);
     S(get_robust_list, own, &head, text), S(set_robust_list, head, 24), S(rseq, 0), S(arch_prctl, 0x3001, text);

@@ -44,7 +44,8 @@ impl Kind {
     }
 
     fn by_name(name: &str) -> Option<Self> {
-        let kinds = [("sem.", Self::Semaphore), ("pym-", Self::Values), ("psm_", Self::Array)];
+        let [values, array] = mosix_sys::programs::PYTHON_MEMORY;
+        let kinds = [("sem.", Self::Semaphore), (values, Self::Values), (array, Self::Array)];
         kinds.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, kind)| kind)
     }
 }

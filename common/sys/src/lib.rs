@@ -5,6 +5,7 @@
 //! * [`mod@visit`]: the short visit: stop a running process, make some calls, let it go on as if nothing had happened.
 //! * [`waits`]: calls that a stop has ended are made again.
 //! * [`guest_tracer`]: requests to the tracer that a guest always has. [`seccomp`]: filters.
+//! * [`programs`]: those that are known by name.
 //! * [`pause`]: a process stands still for a while.
 //! * [`patience`]: a wait that a user can prolong has a limit.
 //! * [`priority`]: this process runs first while it moves another.
@@ -48,6 +49,7 @@ pub mod patience;
 pub mod pause;
 pub mod priority;
 pub mod procfs;
+pub mod programs;
 pub mod seccomp;
 mod signal_frame;
 pub mod sock_diag;

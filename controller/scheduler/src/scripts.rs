@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use mosix_eligibility::eligible::AutoRules;
-use mosix_eligibility::program::SHELLS;
 use mosix_probe::{ProcessSample, State};
 use mosix_sys::procfs::{Stat, TICKS_PER_S};
+use mosix_sys::programs::SHELLS;
 
 use crate::process_tree::Family;
 

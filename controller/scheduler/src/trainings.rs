@@ -6,11 +6,9 @@
 use std::collections::BTreeMap;
 
 use mosix_probe::ProcessSample;
+use mosix_sys::programs::{FORK_SERVER, PYTORCH_WORKER};
 
 use crate::process_tree::Family;
-
-/// The command name that a worker gives itself.
-const WORKER: &str = "pt_data_worker";
 
 /// The start time of each training, by PID. An entry is removed when its process exits.
 #[derive(Debug, Default)]
@@ -18,7 +16,7 @@ pub(crate) struct Trainings(BTreeMap<u32, u64>);
 
 impl Trainings {
     pub(crate) fn update(&mut self, processes: &[ProcessSample], is_fork_server: impl Fn(u32) -> bool) {
-        let mut workers = processes.iter().filter(|process| process.comm == WORKER).peekable();
+        let mut workers = processes.iter().filter(|process| process.comm == PYTORCH_WORKER).peekable();
         if self.0.is_empty() && workers.peek().is_none() {
             return;
         }
@@ -49,7 +47,7 @@ impl Trainings {
 }
 
 pub(crate) fn is_fork_server(pid: u32) -> bool {
-    mosix_sys::procfs::memory_text(pid, "cmdline").is_ok_and(|words| words.contains("from multiprocessing.forkserver import main"))
+    mosix_sys::procfs::memory_text(pid, "cmdline").is_ok_and(|words| words.contains(FORK_SERVER))
 }
 
 #[cfg(test)]
@@ -59,9 +57,9 @@ mod tests {
     #[test]
     fn the_descendants_of_a_training_stay_bound_between_its_epochs() {
         let process = |(pid, ppid, comm): (u32, u32, &str)| ProcessSample { pid, ppid, comm: comm.into(), ..ProcessSample::default() };
-        let mut all = [(4, 1, "bash"), (5, 4, "python"), (6, 5, "python"), (7, 6, WORKER), (8, 4, "python")].map(process);
+        let mut all = [(4, 1, "bash"), (5, 4, "python"), (6, 5, "python"), (7, 6, PYTORCH_WORKER), (8, 4, "python")].map(process);
         let mut trainings = Trainings::default();
-        for comm in [WORKER, "python"] {
+        for comm in [PYTORCH_WORKER, "python"] {
             all[3].comm = comm.into();
             trainings.update(&all, |pid| pid == 6);
             assert_eq!(all.each_ref().map(|process| trainings.is_bound(&Family::new(&all), process)), [false, false, true, true, false]);

@@ -1,5 +1,7 @@
 //! Commands whose result describes the machine, by a query that no filter can tell from a harmless one. Only their arguments give them away.
 
+use mosix_sys::programs::NATIVE_OPTIONS;
+
 /// The arguments of a process, each followed by a null byte.
 #[derive(Debug)]
 pub struct CommandLine(Vec<u8>);
@@ -11,11 +13,10 @@ impl CommandLine {
         Self(std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default())
     }
 
-    /// Whether it compiles for the CPU on which it runs: GCC, Clang, rustc, and the compilers of Intel and NVIDIA.
+    /// Whether it compiles for the CPU on which it runs.
     #[must_use]
     pub fn compiles_for_own_cpu(&self) -> bool {
-        const OPTIONS: [&[u8]; 6] = [b"-march=native", b"-mtune=native", b"cpu=native", b"-tp=native", b"-xHost", b"-xhost"];
-        self.words().any(|word| OPTIONS.iter().any(|option| word.ends_with(option)))
+        self.words().any(|word| NATIVE_OPTIONS.iter().any(|option| word.ends_with(option.as_bytes())))
     }
 
     /// For time(1): whether its options ask for page faults, context switches or block I/O.

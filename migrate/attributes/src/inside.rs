@@ -107,7 +107,7 @@ impl Identity {
 /// The one program that is known to handle system calls itself.
 fn is_wine(pid: i32) -> bool {
     let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-    program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"wine"))
+    program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(mosix_sys::programs::WINE.as_bytes()))
 }
 
 /// Helpers with the users of the processes that are asked.

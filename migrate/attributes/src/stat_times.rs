@@ -83,7 +83,7 @@ pub fn stored(dir: &Path) -> io::Result<BTreeMap<i32, Times>> {
 #[must_use]
 pub fn is_reader(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    name.starts_with(b"_psutil_linux") || name == b"libjava.so"
+    mosix_sys::programs::START_TIME_READERS.iter().any(|start| name.starts_with(start.as_bytes()))
 }
 
 #[cfg(test)]

@@ -260,6 +260,11 @@ pub fn dump_and_hold(
 ) -> Result<Held, CriuError> {
     let (mut since, mut is_held) = (Instant::now(), false);
     let (mut partial, mut waits, mut limits) = (PartialCalls::default(), DumpedWaits::default(), RaisedLimits::default());
+    let mut passing = None;
+    let mut text = |error: io::Error| {
+        passing = (error.kind() == io::ErrorKind::WouldBlock).then(|| CriuError::Passing(error.to_string()));
+        error.to_string()
+    };
     let result = criu.dump(request, options, deadline, &mut |stage| {
         let done = match stage {
             Stage::PreDump => beside(Moment::Before).and_then(|()| {
@@ -271,14 +276,14 @@ pub fn dump_and_hold(
                         let _ = mosix_sys::forget_terminal_stop(pid, deadline);
                     }
                 }
-                DumpedWaits::before_stop(&members).map(|found| waits = found).map_err(|error| error.to_string())
+                DumpedWaits::before_stop(&members).map(|found| waits = found).map_err(&mut text)
             }),
             Stage::QueryExtFiles => {
                 since = Instant::now();
                 let enter = |dir: &PathBuf| freezer.members().into_iter().try_for_each(|pid| enter_or_gone(dir, pid));
                 let entered = waits.at_stop(&freezer.members()).and_then(|()| dump_cgroups.iter().try_for_each(enter));
                 partial = PartialCalls::prepare(&freezer.members());
-                let agreed = entered.map_err(|error| error.to_string()).and_then(|()| beside(Moment::Stopped));
+                let agreed = entered.map_err(&mut text).and_then(|()| beside(Moment::Stopped));
                 let mut raise = || freezer.members().into_iter().try_for_each(|pid| limits.raise(pid)).map_err(|error| error.to_string());
                 let agreed = agreed.and_then(|()| raise());
                 // The thaw repairs the calls that the stop has ended.
@@ -317,7 +322,7 @@ pub fn dump_and_hold(
         Err(error) => {
             // Best effort on the way out; if even this write fails the group has gone, and with it the hold.
             let _ = freezer.thaw();
-            Err(error)
+            Err(passing.unwrap_or(error))
         }
     }
 }

@@ -31,6 +31,9 @@ const REMEDY: &str = "install the MOSIX package or tarball, or run `mosixctl bui
 // `r#source` keeps a cause that the message contains out of the error chain.
 #[derive(Debug, thiserror::Error)]
 pub enum CriuError {
+    /// The processes cannot be dumped just now.
+    #[error("{0}; try again")]
+    Passing(String),
     /// The program did not start.
     #[error("cannot start CRIU at {program}: {source}; check `programs.criu`, {}", REMEDY)]
     Start {

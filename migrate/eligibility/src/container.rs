@@ -13,14 +13,13 @@ use mosix_protocol::agent::container::Container;
 use mosix_protocol::agent::paths::prefixes;
 use mosix_sys::container::differs;
 use mosix_sys::procfs::{self, MountEntry};
+use mosix_sys::programs::CONTAINER_SESSIONS;
 
 use crate::facts::{Facts, Group, Own};
 
 const NAMESPACES: [&str; 2] = ["mnt", "user"];
 /// CRIU and the agent use these in the guest's root directory.
 const NEEDED: [&str; 4] = ["/proc/self", "/dev/null", "/dev/zero", "/dev/pts"];
-/// Where Apptainer and Singularity assemble a container. It sees its image there again if it binds a directory above their installation.
-const SESSIONS: [&str; 2] = ["apptainer/mnt/session", "singularity/mnt/session"];
 /// Maximum number of [`Container::aliases`].
 const MAX_ALIASES: usize = 128;
 
@@ -103,9 +102,10 @@ pub fn describe(pid: i32) -> Result<Container, String> {
     Ok(container)
 }
 
-/// Removes the mounts in [`SESSIONS`]. Returns the parent of each, because a holder may list a directory before its guest looks it up.
+/// Removes the mounts in [`CONTAINER_SESSIONS`]. Returns the parent of each, because a holder may list a directory before its guest looks it up.
 fn take_sessions(mounts: &mut Vec<MountEntry<'_>>) -> BTreeSet<String> {
-    let sessions = mounts.iter().map(MountEntry::mount_point).filter(|point| SESSIONS.iter().any(|session| point.ends_with(session)));
+    let sessions =
+        mounts.iter().map(MountEntry::mount_point).filter(|point| CONTAINER_SESSIONS.iter().any(|session| point.ends_with(session)));
     let parents: BTreeSet<String> = sessions.filter_map(|point| Some(point.parent()?.to_str()?.to_owned())).collect();
     mounts.retain(|mount| !parents.iter().any(|parent| mount.mount_point().starts_with(parent)));
     parents

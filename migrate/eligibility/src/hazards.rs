@@ -49,7 +49,8 @@ pub fn is_plain(facts: &Facts) -> bool {
 /// Whether the process runs Node.js, which is known to make its standard streams blocking again at its exit.
 #[must_use]
 pub fn is_node_js(pid: i32) -> bool {
-    std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program.ends_with("node") || program.ends_with("nodejs"))
+    std::fs::read_link(format!("/proc/{pid}/exe"))
+        .is_ok_and(|program| mosix_sys::programs::NODE_JS.iter().any(|name| program.ends_with(name)))
 }
 
 /// A guest clears `O_NONBLOCK` only in its own description, so the next command of its shell would get `EAGAIN`.

@@ -4,11 +4,10 @@ use mosix_attributes::command_line::CommandLine;
 use mosix_attributes::resource_usage::{Ancestors, can_correct_wait4};
 use mosix_sys::partial::current_call;
 use mosix_sys::procfs;
+use mosix_sys::programs::STOPWATCHES;
 
 use crate::judging::{is_ours, parent_of};
 
-/// These measure even while they are not in wait4(2).
-const PROGRAMS: [&str; 3] = ["time", "hyperfine", "multitime"];
 /// Maximum number of ancestors that are examined.
 const MAX_ANCESTORS: usize = 64;
 
@@ -29,7 +28,7 @@ pub(crate) fn reason_to_stay(root: i32, members: &[i32], may_patch: bool) -> Opt
             _ if reads_cpu_counters(pid) => true,
             Some((libc::SYS_waitid, [_, _, _, _, 1..=u64::MAX, ..])) => true,
             Some((libc::SYS_wait4, [_, _, _, 1..=u64::MAX, ..])) => !is_corrected(pid),
-            _ => PROGRAMS.contains(&name.as_str()) && !is_corrected(pid),
+            _ => STOPWATCHES.contains(&name.as_str()) && !is_corrected(pid),
         };
         would_miss.then(|| {
             format!("{name} (process {pid}) measures the CPU time and memory of its children, and would miss those on other nodes")

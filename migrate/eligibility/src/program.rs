@@ -3,12 +3,8 @@
 use std::path::Path;
 
 use mosix_sys::procfs;
+use mosix_sys::programs::{INTERPRETERS, SHELLS};
 
-/// Shells are interpreters, too. A script that is executed itself has its own command name.
-pub const SHELLS: [&str; 5] = ["sh", "bash", "dash", "ksh", "zsh"];
-/// For these commands the script identifies the program.
-const INTERPRETERS: [&str; 14] =
-    ["julia", "octave", "python", "perl", "ruby", "node", "java", "php", "lua", "awk", "gawk", "mawk", "R", "tclsh"];
 /// Longer script arguments are truncated.
 const MAX_SCRIPT_BYTES: usize = 200;
 

@@ -26,6 +26,7 @@ pub fn classify(error: &anyhow::Error) -> MoveError {
             explain(reason).unwrap_or_else(|| MoveError::new(restore_cause(reason), why))
         }
         Some(CriuError::Refused { reason, .. } | CriuError::Lost(reason)) => explain(reason).unwrap_or_else(|| MoveError::failed(why)),
+        Some(CriuError::Passing(_)) => MoveError::transient(why),
         _ => MoveError::failed(why),
     }
 }

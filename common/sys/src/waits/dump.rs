@@ -32,7 +32,7 @@ impl DumpedWaits {
     /// Looks at processes that are about to be stopped. A wait that begins later may last longer, by the time from now to the stop.
     ///
     /// # Errors
-    /// A thread waits with a timeout whose rest could not be read or kept.
+    /// A thread waits with a timeout whose rest could not be read or kept. `WouldBlock`: the next attempt may succeed.
     pub fn before_stop(pids: &[i32]) -> io::Result<Self> {
         let mut waits = Self::default();
         for pid in pids {
@@ -40,10 +40,10 @@ impl DumpedWaits {
             for (tid, call) in threads(*pid).filter_map(|tid| Some((tid, Call::read_original(tid)?))) {
                 waits.originals.insert(tid, call);
                 if call.timeout().is_some() {
-                    let refuse = |why| io::Error::other(format!("process {pid} waits with a timeout, which would begin again: {why}"));
-                    interrupted::start().map_err(|error| refuse(format!("cannot attach a BPF program: {error}")))?;
-                    if !library.prepare(tid, &call) {
-                        return Err(refuse("it has no room for the code that continues the wait".into()));
+                    let why = |cause: &str| format!("process {pid} waits with a timeout, which would begin again: {cause}");
+                    interrupted::start().map_err(|error| io::Error::other(why(&format!("cannot attach a BPF program: {error}"))))?;
+                    if !library.prepare(tid, &call) && Call::read_original(tid) == Some(call) {
+                        return Err(io::Error::new(io::ErrorKind::WouldBlock, why("its new program has no room for our code yet")));
                     }
                 }
             }
@@ -54,7 +54,7 @@ impl DumpedWaits {
     /// To be called before the threads make a call for their tracer, and before their memory is read: it writes to their stacks.
     ///
     /// # Errors
-    /// A thread has begun to continue an unknown call.
+    /// `WouldBlock`: a thread has begun to continue an unknown call.
     pub fn at_stop(&mut self, pids: &[i32]) -> io::Result<()> {
         let mut unknown = None;
         for pid in pids {
@@ -68,7 +68,9 @@ impl DumpedWaits {
                 self.changes.extend((repeated != ended).then_some((tid, Change { ended, repeated })));
             }
         }
-        unknown.map_or(Ok(()), |pid| Err(io::Error::other(format!("process {pid} has just been continued in a wait; try again"))))
+        unknown.map_or(Ok(()), |pid| {
+            Err(io::Error::new(io::ErrorKind::WouldBlock, format!("process {pid} has just been continued in a wait")))
+        })
     }
 
     /// The changes for the images, by the threads' own IDs.

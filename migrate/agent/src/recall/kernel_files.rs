@@ -95,8 +95,7 @@ impl Lookups {
 
 /// Such a worker polls the I/O counters twice a second, only for its dashboard. A recall would keep it at home.
 fn is_dask_worker(tid: i32) -> bool {
-    const MODULES: [&str; 3] = ["/psutil/_psutil_linux.", "/tornado/speedups.", "/msgpack/_cmsgpack."];
-    procfs::text(tid, "maps").is_ok_and(|maps| MODULES.iter().all(|module| maps.contains(module)))
+    procfs::text(tid, "maps").is_ok_and(|maps| mosix_sys::programs::DASK.iter().all(|module| maps.contains(module)))
 }
 
 fn has_selinux() -> bool {

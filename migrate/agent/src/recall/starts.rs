@@ -9,14 +9,12 @@ use mosix_attributes::cpu;
 use mosix_attributes::patch::falling_clocks;
 use mosix_attributes::started::Patcher;
 use mosix_protocol::agent::HeldCall;
+use mosix_sys::programs::DEBUGGERS;
 
 use super::notifier::{Held, Notifier};
 use super::{register, terms};
 use crate::processes::LEAST_PAUSE;
 use crate::workshop::WORKSHOP;
-
-/// These call ptrace(2) between vfork(2) and execve(2), when no process can be recalled.
-const DEBUGGERS: [&str; 2] = ["gdb", "gdbserver"];
 
 #[derive(Default)]
 pub(super) struct Starts {

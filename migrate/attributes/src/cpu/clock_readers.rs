@@ -3,7 +3,7 @@
 //! A linker includes only the functions that are used, but nearly every program has clock_gettime(2). So the first argument of each call of
 //! that is followed back to a constant, through the functions that pass it on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 
@@ -15,9 +15,10 @@ use object::{
 
 use super::code::{Cache, Code};
 
-const GET_TIME: &str = "clock_gettime";
-/// Library functions that read a CPU clock, or can do anything.
-const READERS: [&str; 5] = ["clock", "getrusage", "times", "syscall", "dlsym"];
+/// Library functions that read a CPU clock.
+const READERS: [&str; 3] = ["clock", "getrusage", "times"];
+/// Those that may, each with the test of its first argument.
+const SUSPECTS: [(&str, Test); 2] = [("clock_gettime", is_cpu_clock), ("syscall", |number| returns_cpu_time(number.into()))];
 /// The functions of the Go packages `syscall` and `golang.org/x/sys/unix` that return CPU times. Even a stripped program names them.
 const GO_READERS: [&str; 5] = ["syscall.Getrusage\0", "syscall.Times\0", "unix.Getrusage\0", "unix.Times\0", "unix.ClockGettime\0"];
 /// Larger code is not read.
@@ -25,6 +26,7 @@ const MAX_BYTES: u64 = 64 << 20;
 /// Maximum distance from the number of a call to its `syscall` instruction.
 const NEAR_BYTES: u64 = 64;
 
+type Test = fn(u32) -> bool;
 type Elf<'a> = ElfFile64<'a, LittleEndian, &'a ReadCache<&'a File>>;
 
 impl Code {
@@ -66,13 +68,12 @@ fn may_read(elf: &Elf<'_>) -> Option<bool> {
     if has(false, &READERS) {
         return Some(true);
     }
-    let is_get_time = |target| match (target, elf.dynamic_symbol_table()) {
-        (RelocationTarget::Symbol(index), Some(table)) => table.symbol_by_index(index).is_ok_and(|symbol| symbol.name() == Ok(GET_TIME)),
-        _ => false,
+    let suspect = |(slot, relocation): (u64, object::Relocation)| {
+        let RelocationTarget::Symbol(index) = relocation.target() else { return None };
+        let name = elf.dynamic_symbol_table()?.symbol_by_index(index).ok()?.name().ok()?;
+        SUSPECTS.into_iter().find(|(suspect, _)| *suspect == name).map(|(_, test)| (slot, test))
     };
-    let relocations = elf.dynamic_relocations().into_iter().flatten();
-    let mut flow =
-        Flow { slots: relocations.filter(|(_, it)| is_get_time(it.target())).map(|(slot, _)| slot).collect(), ..Flow::default() };
+    let mut flow = Flow { slots: elf.dynamic_relocations().into_iter().flatten().filter_map(suspect).collect(), ..Flow::default() };
     for section in elf.sections().filter(|section| section.kind() == SectionKind::Text) {
         flow.add(section.address(), Some(&section).filter(|section| bytes(section))?.data().ok()?);
     }
@@ -91,8 +92,8 @@ struct Branch {
 
 #[derive(Default)]
 struct Flow {
-    /// The entries of the global offset table for clock_gettime(2).
-    slots: BTreeSet<u64>,
+    /// The entries of the global offset table for the [`SUSPECTS`].
+    slots: BTreeMap<u64, Test>,
     branches: Vec<Branch>,
     system_calls: BTreeSet<u64>,
     /// The instructions that load the number of a call which can return CPU time, each with that number.
@@ -120,7 +121,7 @@ impl Flow {
         for one in Decoder::with_ip(64, code, address, DecoderOptions::NONE) {
             let (from, is_call) = (one.ip(), matches!(one.flow_control(), FlowControl::Call | FlowControl::IndirectCall));
             let memory = one.is_ip_rel_memory_operand().then(|| one.ip_rel_memory_address());
-            let slot = memory.filter(|slot| self.slots.contains(slot));
+            let slot = memory.filter(|slot| self.slots.contains_key(slot));
             match Some(one.near_branch_target()).filter(|to| *to != 0).or(slot) {
                 _ if one.mnemonic() == Mnemonic::Syscall => drop(self.system_calls.insert(from)),
                 Some(to) if one.flow_control() != FlowControl::Next => {
@@ -149,24 +150,25 @@ impl Flow {
         if self.branches.iter().any(is_generic) || others.into_iter().any(|(at, _): (u64, i64)| has_call(at, at + NEAR_BYTES)) {
             return true;
         }
-        // Each of these is reached with a clock in the first argument.
+        // Each of these is reached with a first argument that its test must not accept.
         let in_kernel = clocks.into_iter().map(|(at, _)| at).filter(|at| has_call(*at, function(*at).end));
-        let mut places: Vec<_> = in_kernel.map(|at| (function(at), at)).chain(self.slots.iter().map(|at| (*at..at + 1, *at))).collect();
+        let imported = self.slots.iter().map(|(at, test)| (*at..at + 1, *at, *test));
+        let mut places: Vec<_> = in_kernel.map(|at| (function(at), at, is_cpu_clock as Test)).chain(imported).collect();
         let mut seen = BTreeSet::new();
-        while let Some((whole, end)) = places.pop() {
+        while let Some((whole, end, reads)) = places.pop() {
             if self.pointers.range(whole.start..=end).next().is_some() {
                 return true;
             }
             let is_entry = |it: &&Branch| (whole.start..=end).contains(&it.to) && (it.is_call || !whole.contains(&it.from));
             let is_inner = |it: &&Branch| (whole.start..=end).contains(&it.to) && !is_entry(it);
-            if self.branches.iter().filter(is_inner).filter_map(|it| it.constant).any(is_cpu_clock) {
+            if self.branches.iter().filter(is_inner).filter_map(|it| it.constant).any(reads) {
                 return true;
             }
             for entry in self.branches.iter().filter(is_entry) {
                 match certain(entry) {
-                    Some(clock) if !is_cpu_clock(clock) => {}
+                    Some(argument) if !reads(argument) => {}
                     None if entry.changed_at < function(entry.from).start => {
-                        places.extend(seen.insert(entry.from).then(|| (function(entry.from), entry.from)));
+                        places.extend(seen.insert(entry.from).then(|| (function(entry.from), entry.from, reads)));
                     }
                     _ => return true,
                 }
@@ -192,8 +194,12 @@ mod tests {
         const START: &str = "#define _GNU_SOURCE\n#include <pthread.h>\n#include <stdio.h>\n#include <time.h>\n#include <unistd.h>
             #include <sys/resource.h>\n#include <sys/times.h>\nstatic struct timespec t[99];
             __attribute__((noipa)) static int get(int clock) { return clock_gettime(clock, t) + 1; }\n";
-        let others =
-            ["printf(\"%d\", n)", "clock_gettime(CLOCK_MONOTONIC, t) + time(0)", "get(CLOCK_REALTIME) + 1", "pthread_create(0, 0, 0, 0)"];
+        let others = [
+            "printf(\"%d\", n)",
+            "clock_gettime(CLOCK_MONOTONIC, t) + time(0)",
+            "get(CLOCK_REALTIME) + 1",
+            "pthread_create(0, 0, 0, 0) + syscall(39)",
+        ];
         let readers = [
             "clock()",
             "times((void *)t)",

@@ -54,7 +54,11 @@ pub struct Replaced {
 /// Whether a socket with this path is in the private directory of Python's `multiprocessing`.
 #[must_use]
 pub fn is_pythons(path: &[u8]) -> bool {
-    path.starts_with(b"/") && path.rsplit(|byte| *byte == b'/').nth(1).is_some_and(|directory| directory.starts_with(b"pymp-"))
+    path.starts_with(b"/")
+        && path
+            .rsplit(|byte| *byte == b'/')
+            .nth(1)
+            .is_some_and(|directory| directory.starts_with(mosix_sys::programs::PYTHON_SOCKETS.as_bytes()))
 }
 
 /// Has the restore from `dir` inherit the sockets in `replaced` (our number, and the inode that it had) by [`inherit_key`]. Those that are not in

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use libc::*;
 use mosix_sys::sys::socket_option;
 use rustix::net::sockopt::{socket_domain, socket_type};
-use rustix::net::{SocketFlags, getpeername, socket_with};
+use rustix::net::{SocketFlags, SocketType, getpeername, socket_with};
 
 macro_rules! options {
     ($($level:ident: $($name:ident),*;)*) => { &[$($((stringify!($name), $level, $name)),*),*] };
@@ -15,6 +15,8 @@ const SO_MAX_PACING_RATE: c_int = 47;
 const SO_ZEROCOPY: c_int = 60;
 const IP_LOCAL_PORT_RANGE: c_int = 51;
 const TCP_TX_DELAY: c_int = 37;
+/// The offset of `tcpi_snd_mss` in `struct tcp_info`.
+const SEGMENT_BYTES: usize = 16;
 
 /// Those that can be set and read, and that CRIU does not carry.
 const LOST: &[(&str, c_int, c_int)] = options! {
@@ -31,14 +33,21 @@ const LOST: &[(&str, c_int, c_int)] = options! {
 /// The name of such an option, in which the socket differs from a new one.
 pub(crate) fn lost(socket: &OwnedFd) -> Option<&'static str> {
     let domain = socket_domain(socket).ok().filter(|domain| [AF_INET, AF_INET6].contains(&domain.as_raw().into()))?;
-    let new = socket_with(domain, socket_type(socket).ok()?, SocketFlags::CLOEXEC, None).ok()?;
-    // After a connection these show what the kernel has chosen.
-    let is_used = || getpeername(socket).is_ok() || socket_option::<8>(socket, SOL_TCP, TCP_INFO).is_ok_and(|info| info[5] != 0);
-    let is_chosen =
-        |option| [(SOL_TCP, TCP_MAXSEG), (SOL_IPV6, IPV6_UNICAST_HOPS), (SOL_IP, IP_MULTICAST_TTL)].contains(&option) && is_used();
-    let differs = |(_, level, name): &&(_, c_int, c_int)| {
-        socket_option::<4>(socket, *level, *name).ok() != socket_option::<4>(&new, *level, *name).ok() && !is_chosen((*level, *name))
+    let kind = socket_type(socket).ok()?;
+    let new = socket_with(domain, kind, SocketFlags::CLOEXEC, None).ok()?;
+    let value = |socket, level, name| socket_option::<4>(socket, level, name).ok();
+    // These also show what the kernel has chosen for a connection.
+    let is_chosen = |option| match option {
+        (SOL_TCP, TCP_MAXSEG) => {
+            let sent = socket_option::<{ SEGMENT_BYTES + 4 }>(socket, SOL_TCP, TCP_INFO).ok().and_then(|info| info.last_chunk().copied());
+            sent == value(socket, SOL_TCP, TCP_MAXSEG)
+        }
+        (SOL_IPV6, IPV6_UNICAST_HOPS) => getpeername(socket).is_ok(),
+        (SOL_IP, IP_MULTICAST_IF | IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF) => kind == SocketType::STREAM,
+        _ => false,
     };
+    let differs =
+        |&&(_, level, name): &&(_, c_int, c_int)| value(socket, level, name) != value(&new, level, name) && !is_chosen((level, name));
     LOST.iter().find(differs).map(|(name, ..)| *name)
 }
 
@@ -52,13 +61,15 @@ mod tests {
 
     #[test]
     fn only_options_that_the_program_has_set_count() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind("[::1]:0").or_else(|_| TcpListener::bind("127.0.0.1:0")).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let all: [OwnedFd; 4] =
             [listener.accept().unwrap().0.into(), client.into(), listener.into(), UdpSocket::bind("127.0.0.1:0").unwrap().into()];
         assert_eq!(all.each_ref().map(lost), [None; 4]);
-        let options = [(SOL_TCP, TCP_NODELAY), (SOL_SOCKET, SO_ZEROCOPY), (SOL_TCP, TCP_DEFER_ACCEPT), (SOL_IP, IP_RECVOPTS)];
-        all.iter().zip(options).for_each(|(socket, (level, name))| set_socket_option(socket, level, name, 1).unwrap());
-        assert_eq!(all.each_ref().map(lost), [None, Some("SO_ZEROCOPY"), Some("TCP_DEFER_ACCEPT"), Some("IP_RECVOPTS")]);
+        let options = [(SOL_TCP, TCP_NODELAY), (SOL_SOCKET, SO_ZEROCOPY), (SOL_TCP, TCP_MAXSEG), (SOL_IP, IP_RECVOPTS)];
+        all.iter()
+            .zip(options)
+            .for_each(|(socket, (level, name))| set_socket_option(socket, level, name, if name == TCP_MAXSEG { 999 } else { 1 }).unwrap());
+        assert_eq!(all.each_ref().map(lost), [None, Some("SO_ZEROCOPY"), Some("TCP_MAXSEG"), Some("IP_RECVOPTS")]);
     }
 }

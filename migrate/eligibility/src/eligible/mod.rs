@@ -162,7 +162,7 @@ fn hopeless(facts: &Facts, own: &Own) -> Vec<Refusal> {
 /// It writes the PID of each new worker to a pipe that its client has sent it. No agent relays that pipe, so the client would have the PID before
 /// the worker has a stub. The workers have the same command line, but have closed the listening socket and the pipe that it names.
 fn fork_server(root: &Facts) -> Option<Refusal> {
-    let (_, arguments) = root.cmdline.iter().find_map(|word| word.split_once("from multiprocessing.forkserver import main; main("))?;
+    let (_, arguments) = root.cmdline.iter().find_map(|word| word.split_once(mosix_sys::programs::FORK_SERVER)?.1.split_once("; main("))?;
     let mut fds = arguments.split(", ").map(|number| root.fds.iter().find(|fd| number.parse() == Ok(fd.fd)));
     let (listener, pipe) = (fds.next()??, fds.next()??);
     (listener.unix.as_ref()?.listens && pipe.mode & libc::S_IFMT == libc::S_IFIFO).then_some(Refusal::ForkServer)

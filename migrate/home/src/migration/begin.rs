@@ -144,11 +144,10 @@ impl DeputyTask {
         let is_configured = is_first_move && self.node.config.moving.home_network && may_get_network();
         // Without the network, the first socket is a recall.
         let (root, state_dir) = (&self.plan.root, &self.node.config.state_dir);
-        // Julia's workers compile for some seconds before they listen.
         let expects_socket = || {
             users::contains(state_dir, &Program::of(root.pid.cast_unsigned(), &root.comm))
                 || is_pool_with_sockets(root.ppid)
-                || root.comm == "julia"
+                || root.comm == mosix_sys::programs::JULIA
         };
         let is_useful = self.body.is_some() && !order.is_checkpoint() && expects_socket() && may_get_network();
         let filter = self.apply_site_rules(order, self.plan.has_network || is_configured || is_useful).await?;

@@ -65,7 +65,7 @@ async fn drops_more_than(before: Option<PacketFilter>) -> bool {
 }
 
 fn uses_pytorch(pid: i32) -> bool {
-    mosix_sys::procfs::memory_text(pid, "maps").is_ok_and(|maps| maps.contains("/libtorch_python.so"))
+    mosix_sys::procfs::memory_text(pid, "maps").is_ok_and(|maps| maps.contains(mosix_sys::programs::PYTORCH))
 }
 
 impl DeputyTask {

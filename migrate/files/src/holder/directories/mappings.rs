@@ -7,6 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use mosix_sys::procfs;
+use mosix_sys::programs::{JVM_COUNTERS, SQLITE_INDEX};
 use rustix::fs::OFlags;
 
 use super::guest::Guest;
@@ -74,13 +75,13 @@ fn attribute(is_writable: bool) -> &'static str {
 pub(crate) fn is_for_monitors(path: &[u8]) -> bool {
     let mut parts = path.rsplit(|byte| *byte == b'/');
     parts.next().is_some_and(|name| name.iter().all(u8::is_ascii_digit))
-        && parts.next().is_some_and(|folder| folder.starts_with(b"hsperfdata_"))
+        && parts.next().is_some_and(|folder| folder.starts_with(JVM_COUNTERS.as_bytes()))
 }
 
 /// Whether a file is the index of an SQLite database in WAL mode. SQLite maps it while it has a write lock on it, which cannot come home if others have the
 /// file open. So home does not grant that lock, but fetches the guest, which waits in the call meanwhile.
 pub(crate) fn is_mapped_under_lock(path: &[u8]) -> bool {
-    path.ends_with(b"-shm")
+    path.ends_with(SQLITE_INDEX.as_bytes())
 }
 
 impl Guest {
