@@ -40,7 +40,8 @@ pub(crate) fn lost(socket: &OwnedFd) -> Option<&'static str> {
     let is_chosen = |option| match option {
         (SOL_TCP, TCP_MAXSEG) => {
             let sent = socket_option::<{ SEGMENT_BYTES + 4 }>(socket, SOL_TCP, TCP_INFO).ok().and_then(|info| info.last_chunk().copied());
-            sent == value(socket, SOL_TCP, TCP_MAXSEG)
+            // CRIU holds a connection in repair mode, in which it shows its peer's limit.
+            sent == value(socket, SOL_TCP, TCP_MAXSEG) || value(socket, SOL_TCP, TCP_REPAIR) != Some([0; 4])
         }
         (SOL_IPV6, IPV6_UNICAST_HOPS) => getpeername(socket).is_ok(),
         (SOL_IP, IP_MULTICAST_IF | IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF) => kind == SocketType::STREAM,
