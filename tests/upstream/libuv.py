@@ -28,7 +28,8 @@ class Libuv(Suite):
         shutil.copytree(source / "test/fixtures", self.tree / "fixtures")
         files = [*sorted((source / "test").glob("test-*.c")), *(source / "test" / helper for helper in HELPERS)]
         packages.output_of("gcc", "-w", "-D_GNU_SOURCE", f"-I{source}/src", *files, "-o", self.tree / "uv_run_tests", "-luv", "-pthread")
-        tests = [line.split()[0] for line in packages.output_of(self.tree / "uv_run_tests", "--list").splitlines()]
+        listed = packages.output_of("env", "UV_RUN_AS_ROOT=1", self.tree / "uv_run_tests", "--list")
+        tests = [line.split()[0] for line in listed.splitlines()]
         return [test for test in tests if not any(fnmatchcase(test, pattern) for pattern in FOREIGN)]
 
     def command(self, test: str, directory: Path) -> str:
