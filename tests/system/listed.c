@@ -184,8 +184,9 @@ static void attributes(void) {
     S(capget, &header, mask), say("%lx\n", *mask), S(capset, &header, mask);
     for (int resource = RLIMIT_FSIZE; resource < RLIMIT_NLIMITS; resource++) {
         S(getrlimit, resource, limit), say("%lx %lx\n", limit[0], limit[1]), *limit -= resource != RLIMIT_STACK && *limit > 0;
-        S(setrlimit, resource, limit), S(prlimit64, own, resource, 0, limit);
+        S(setrlimit, resource, limit), S(prlimit64, own, resource, limit, 0);
     }
+    S(prlimit64, own, RLIMIT_CPU, 0, limit), say("%lx %lx\n", limit[0], limit[1]);
     S(getpriority, PRIO_PROCESS, own), S(setpriority, PRIO_PROCESS, 0, turn + 1), S(ioprio_get, 1, own), S(ioprio_set, 1, 0, 2 << 13 | turn % 8);
     S(sched_getscheduler, own), S(sched_setscheduler, 0, turn % 2 ? SCHED_BATCH : SCHED_OTHER, &zero), S(sched_getparam, own, text);
     S(sched_setparam, 0, &zero), S(sched_getattr, own, text, 48), S(sched_setattr, 0, text), S(sched_yield, 0);

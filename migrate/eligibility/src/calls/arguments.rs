@@ -41,6 +41,9 @@ macro_rules! options {
     ($($level:ident: $($name:ident),*;)*) => { &[$($((stringify!($name), ($level << 16 | $name) as u32)),*),*] };
 }
 
+/// The argument of prlimit64(2) that is null if the call only reads. Each limit may be read.
+pub const NEW_LIMIT: usize = 2;
+
 pub(super) const CLONE_FLAGS: &[(&str, u32)] = entries![
     CSIGNAL,
     CLONE_VM,
@@ -142,9 +145,12 @@ pub(super) const fn all_bits(entries: &[(&str, u32)]) -> u32 {
 }
 
 impl List {
-    /// The list of a call, and the value that its `arguments` have for it.
+    /// The list that applies to a call, and the value that its `arguments` have for it.
     #[must_use]
     pub fn of(number: i64, arguments: &[u64; 6]) -> Option<(&'static Self, u32)> {
+        if number == SYS_prlimit64 && arguments[NEW_LIMIT] == 0 {
+            return None;
+        }
         let (list, (_, index)) = LISTS.iter().find_map(|list| Some((list, list.calls.iter().find(|(call, _)| *call == number)?)))?;
         let word = |index: usize| arguments[index] as u32;
         let value = match list.form {

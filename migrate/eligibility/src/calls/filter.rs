@@ -7,7 +7,7 @@ mod home_memory;
 use mosix_sys::guest_tracer;
 use mosix_sys::seccomp::NATIVE_ARCH;
 
-use super::arguments::{Form, LISTS, List, all_bits};
+use super::arguments::{Form, LISTS, List, NEW_LIMIT, all_bits};
 use super::table::{ADDRESSED, UNCATCHABLE};
 use super::{COMPAT_RECALLS, Class, TABLE, Test};
 
@@ -207,7 +207,11 @@ pub fn with_deadlines(program: &[u8]) -> Vec<u8> {
 /// Makes `program` hold the calls with an argument that is not on its list. No exemption must be added afterwards.
 #[must_use]
 pub fn with_lists(program: &[u8]) -> Vec<u8> {
-    let calls = LISTS.iter().flat_map(|list| list.calls.iter().map(move |(number, index)| (*number as u32, hold_unlisted(list, *index))));
+    let check = |list, number, index| match number {
+        libc::SYS_prlimit64 => unless_null(NEW_LIMIT, hold_unlisted(list, index)),
+        _ => hold_unlisted(list, index),
+    };
+    let calls = LISTS.iter().flat_map(|list| list.calls.iter().map(move |&(number, index)| (number as u32, check(list, number, index))));
     let mut native = vec![Instruction(LOAD, 0, 0, NUMBER)];
     for (number, body) in calls {
         native.push(Instruction(IF_EQUAL, 0, body.len() as u8 + 1, number));
@@ -215,6 +219,12 @@ pub fn with_lists(program: &[u8]) -> Vec<u8> {
     }
     let head = [Instruction(LOAD, 0, 0, ARCH), Instruction(IF_EQUAL, 1, 0, NATIVE_ARCH), Instruction(JUMP, 0, 0, native.len() as u32)];
     head.into_iter().chain(native).flat_map(bytes).chain(program.iter().copied()).collect()
+}
+
+/// Skips `body` if the argument is a null pointer.
+fn unless_null(index: usize, body: Vec<Instruction>) -> Vec<Instruction> {
+    let upper_half = Instruction(LOAD, 0, 0, load(index).3 + 4);
+    [vec![load(index), Instruction(IF_EQUAL, 0, 2, 0), upper_half, Instruction(IF_EQUAL, body.len() as u8, 0, 0)], body].concat()
 }
 
 /// Continues behind these instructions if the argument is listed.
