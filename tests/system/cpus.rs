@@ -49,30 +49,7 @@ fn lab_a_process_goes_only_where_the_cpu_has_what_it_may_use() {
 }
 
 #[test]
-fn lab_a_program_started_on_a_better_cpu_stays_with_such() {
-    let lacks = format!("node1:node.cpu_without=[\"{FLAG}\"]");
-    let Some(bed) = boot("execs", &[&lacks]) else { return };
-    // It may go anywhere and back, until it becomes a program that asks the CPU there.
-    let file = bed.file("go");
-    let script = "until test -e \"$1\"; do :; done; exec \"$2\"";
-    let asker = bed.compile("asker", "int main(void) { while (__builtin_cpu_supports(\"sse2\")); }", &[]);
-    let child = bed.start(bed.script("execs", script, &[&file, &asker]));
-    for target in ["node2", "home", "node2"] {
-        bed.must_move(child.pid(), target);
-    }
-    assert!(unfit(&bed, 0, child.pid()).is_empty());
-    std::fs::write(&file, "").unwrap();
-    eventually("its home knows that it may use more now", || {
-        let unfit = unfit(&bed, 0, child.pid());
-        if unfit == [format!("node1: no {FLAG}")] { Ok(()) } else { Err(format!("{unfit:?}")) }
-    });
-    assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG));
-    bed.must_move(child.pid(), "node3");
-    assert!(bed.migrate(child.pid(), "home").unwrap_err().contains(FLAG), "it does not forget on its way");
-}
-
-#[test]
-fn lab_a_job_that_is_executed_on_a_better_cpu_stays_with_such() {
+fn lab_a_job_that_is_executed_on_a_better_cpu_can_come_home() {
     let Some((bed, _)) = bursts::boot("placedcpu", 2, &[&format!("node1:node.cpu_without=[\"{FLAG}\"]")]) else { return };
     let source = "#include <time.h>\nint main(void) { while (__builtin_cpu_supports(\"sse2\") && clock() < CLOCKS_PER_SEC / 2); }";
     let (asker, stop) = (bed.compile("asker", source, &[]), bed.file("stop"));
@@ -81,11 +58,10 @@ fn lab_a_job_that_is_executed_on_a_better_cpu_stays_with_such() {
     let mut burst = bed.start(bed.script("placedcpu", script, &[&asker, &stop]));
     bursts::await_executed(&bed, 3, "asker");
     // A job may end before its move.
-    eventually("a job may not come home", || {
+    eventually("a job comes home", || {
         let Ok(Reply::Ps { processes }) = bed.ask(0, &Request::Ps { all: true }) else { return Err("no list".into()) };
         let job = processes.iter().filter(|row| row.node == "node2").map(|row| row.pid).max().ok_or("none is away")?;
-        let why = bed.migrate(job, "home").err().ok_or("it has come home")?;
-        if why.contains(FLAG) || why.contains("CPU features") { Ok(()) } else { Err(why) }
+        bed.migrate(job, "home").map(drop).inspect_err(|why| assert!(!why.contains(FLAG) && !why.contains("CPU features"), "{why}"))
     });
     std::fs::write(stop, "").unwrap();
     assert!(bed::status(&mut burst).success());
@@ -96,8 +72,10 @@ fn run(function: &str, older_node: &str) {
     if !std::arch::is_x86_feature_detected!("avx2") {
         return println!("skipped: this CPU has no AVX2 that a node could lack");
     }
-    let Some(bed) = Bed::boot_with(function, 2, false, &[&format!("{older_node}:node.cpu_without=[\"avx2\"]")]) else { return };
-    Scenario::start(&bed, function, include_str!("cpus.sh"), &[function]).finish();
+    let (nodes, lacks) = (if function == "hidden" { 3 } else { 2 }, if function == "loaded" { "\"avx2\", \"xsavec\"" } else { "\"avx2\"" });
+    let Some(bed) = Bed::boot_with(function, nodes, false, &[&format!("{older_node}:node.cpu_without=[{lacks}]")]) else { return };
+    let script = ["cat >asker.c <<'END'\n", include_str!("cpus.c"), "END\n", include_str!("cpus.sh")].concat();
+    Scenario::start(&bed, function, &script, &[function]).finish();
 }
 
 #[test]
@@ -113,4 +91,19 @@ fn lab_balancing_uses_a_baseline() {
 #[test]
 fn lab_a_program_that_a_guest_starts_keeps_to_the_features_of_home() {
     run("started", "node1");
+}
+
+#[test]
+fn lab_cpuid_gives_the_values_of_home_on_each_newer_cpu() {
+    run("hidden", "node1");
+}
+
+#[test]
+fn lab_code_that_is_loaded_on_a_newer_cpu_can_come_home() {
+    run("loaded", "node1");
+}
+
+#[test]
+fn lab_code_that_can_have_no_breakpoints_runs_at_home() {
+    run("recalled", "node1");
 }

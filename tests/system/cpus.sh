@@ -55,3 +55,62 @@ END
     touch end
     wait $pid
 }
+
+# Home has AVX2 all the same, so a process that is there finds it.
+hidden() {
+    gcc -O -o asker asker.c
+    filed guest.out setsid ./asker first hop saved back </dev/null
+    pid=$!
+    asks() { touch $1; await grep -q ^$1 guest.out; }
+    await grep -q '^Threads:.2' /proc/$pid/status
+    move $pid node2
+    asks first
+    move $pid node3
+    asks hop
+    mosixctl checkpoint $pid "$here/image"
+    asks saved
+    runs_on $pid node3
+    move $pid home
+    asks back
+    wait $pid
+    diff guest.out <(printf '%s\n' 'first 0' 'hop 0' 'saved 0' 'back 1')
+    mosixctl restore --cut-files image
+    diff guest.out <(printf '%s\n' 'first 0' 'hop 0' 'saved 1' 'back 1')
+}
+
+loaded() {
+    gcc -O -o asker asker.c
+    gcc -O -static -o static asker.c
+    gcc -O -shared -fPIC -o asker.so asker.c
+    gcc -o xsavec -x c - <<<$'#include <sys/platform/x86.h>\nint main(void) { return CPU_FEATURE_ACTIVE(XSAVEC); }'
+    guest "import ctypes, hashlib
+for program in './asker', './static', './xsavec': subprocess.check_call(program)
+ask = ctypes.CDLL('./asker.so').has_avx2
+away = ask()
+os.mkdir('loaded'), step('end')
+assert (away, ask()) == (0, 1)"
+    creates loaded
+    runs_on $pid node2
+    move $pid home
+    touch end
+    wait $pid
+}
+
+recalled() {
+    local call='int main(void) { int pid = 20; __asm__("int $0x80" : "+a"(pid)); return pid != getpid(); }'
+    gcc -include unistd.h -o call -x c - <<<"$call"
+    gcc -include unistd.h -shared -o call.so -x c - <<<"$call"
+    gcc -o linked -x c - -x none -Wl,--no-as-needed ./call.so <<<''
+    for use in "subprocess.check_call('./call')" "subprocess.check_call('./linked')" "assert ctypes.CDLL('./call.so').main() == 0" "mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, 7)"; do
+        guest "$use; os.mkdir('used'), step('end')" "import ctypes, mmap"
+        creates used
+        await runs_on $pid node1
+        touch end
+        wait $pid
+        rm -r used end
+    done
+    python_job "import ctypes; ctypes.CDLL('./call.so')" ''
+    refused 'CPUID instructions of .*call.so' mosixctl migrate $pid node2
+    touch go
+    wait $pid
+}

@@ -98,32 +98,6 @@ fn lab_a_write_is_whole_after_moves_and_after_one_that_fails() {
 }
 
 #[test]
-fn lab_a_library_that_has_asked_a_better_cpu_stays_with_such() {
-    let Some(bed) = Bed::boot_with("asked", 2, false, &["node1:node.cpu_without=[\"sse4_2\"]"]) else { return };
-    // It loads a module that does not ask the CPU, and later maps a file with CPUID for leaf 1.
-    let program = r#"sub step { select(undef, undef, undef, 0.02) until -e "$file.$_[0]"; $_[1]->(); unlink "$file.$_[0]" } ready();
-        step("plain", sub { require Fcntl });
-        step("code", sub { open(my $code, "<", "$file.library") or die; syscall(9, 0, 4096, 5, 2, fileno($code), 0) });
-        await_stop()"#;
-    fs::write(bed.file("asked").with_extension("library"), [0xb8, 1, 0, 0, 0, 0x0f, 0xa2, 0xc3]).unwrap();
-    let child = start(&bed, "asked", program, |exec| exec);
-    let step_away = |name: &str| {
-        bed.must_move(child.pid(), "node2");
-        let order = bed.file("asked").with_extension(name);
-        fs::write(&order, "").unwrap();
-        eventually("it has done so", || if order.exists() { Err("it has not".into()) } else { Ok(()) });
-    };
-    step_away("plain");
-    bed.must_move(child.pid(), "home");
-    step_away("code");
-    eventually("home is refused for its CPU", || {
-        let why = bed.migrate(child.pid(), "home").unwrap_err();
-        if why.contains("its CPU lacks") { Ok(()) } else { Err(why) }
-    });
-    finish(&bed, "asked", child);
-}
-
-#[test]
 fn lab_reserved_addresses_move_and_supplied_pages_do_not() {
     let Some(bed) = Bed::borrow("sparse") else { return };
     // 20 TiB with MAP_NORESERVE: looking at each page would take longer than a move may. pipe(2) writes its descriptors to some of them.

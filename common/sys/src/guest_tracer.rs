@@ -30,6 +30,8 @@ pub const RECORD: &str = "parked-threads";
 pub const HOLD: u16 = 0x4d48;
 /// The same for a call of 32-bit code, which has other numbers.
 pub const HOLD_32_BIT: u16 = 0x4d33;
+/// The same for any other call of 32-bit code, if `int 0x80` may stand for CPUID. The tracer lets a real one run.
+pub const MAY_BE_CPUID: u16 = 0x4d43;
 /// The same for a call with a relative timeout, of which the tracer only notes the deadline.
 pub const NOTE_DEADLINE: u16 = 0x4d57;
 

@@ -12,11 +12,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use antidote::{Mutex, MutexGuard};
+use mosix_model::Features;
 use mosix_protocol::agent::Usage;
 use mosix_protocol::local::MoveError;
 use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
+use crate::cpu::{HomeCpu, breakpoints};
 use crate::inside::{self, Inside};
 use crate::oom::OwnScores;
 use crate::owners::{self, Owner, Survey};
@@ -56,6 +58,8 @@ pub struct Group {
     /// Bindings need not be fitted: they were made on this node.
     is_home: bool,
     carries_cpu_clocks: bool,
+    /// The CPU of this node.
+    cpu: Features,
     state: Mutex<State>,
 }
 
@@ -77,8 +81,8 @@ struct State {
     oom_scores: OwnScores,
     unreported: Unreported,
     terms: Terms,
-    /// See [`Survey::state_bytes`].
-    state_bytes: [u16; 2],
+    /// The CPU to which the next move goes.
+    destination: Option<Features>,
 }
 
 /// Changes with each execve(2), and with each library that is loaded.
@@ -115,7 +119,7 @@ impl Group {
     /// A group that has nothing special yet. Who is not bound to any CPUs may run on `free`.
     #[must_use]
     pub fn new(free: Cpus) -> Self {
-        Self { free, is_home: false, carries_cpu_clocks: false, state: Mutex::default() }
+        Self { free, is_home: false, carries_cpu_clocks: false, cpu: Features::default(), state: Mutex::default() }
     }
 
     /// The same on the home of its processes.
@@ -130,11 +134,17 @@ impl Group {
         Self { carries_cpu_clocks, ..self }
     }
 
+    /// Sets the CPU of this node, for processes that move between nodes.
+    #[must_use]
+    pub fn with_cpu(self, cpu: Features) -> Self {
+        Self { cpu, ..self }
+    }
+
     /// For processes that leave this group to move by themselves.
     #[must_use]
     pub fn split(&self) -> Self {
         let own = self.lock();
-        let state = State { fitted: own.fitted.clone(), oom_scores: own.oom_scores.clone(), terms: own.terms, ..State::default() };
+        let state = State { fitted: own.fitted.clone(), oom_scores: own.oom_scores.clone(), terms: own.terms.clone(), ..State::default() };
         Self { free: self.free.clone(), state: Mutex::new(state), ..*self }
     }
 
@@ -147,9 +157,21 @@ impl Group {
         self.lock().terms = terms;
     }
 
-    /// Sets the sizes of the XSAVE area on this node and at the destination of the next move.
-    pub fn set_state_bytes(&self, here: u16, there: u16) {
-        self.lock().state_bytes = [here, there];
+    /// Sets the CPU to which the next move goes.
+    pub fn set_destination(&self, cpu: Features) {
+        self.lock().destination = Some(cpu);
+    }
+
+    /// The features that CPUID can show the processes.
+    #[must_use]
+    pub fn shown_features(&self) -> Features {
+        self.lock().terms.home_cpu.as_ref().map_or(self.cpu, HomeCpu::features)
+    }
+
+    /// Whether they have breakpoints here, and whether they get them at the destination.
+    fn breakpoints(&self) -> [bool; 2] {
+        let state = self.lock();
+        [Some(self.cpu), state.destination].map(|cpu| cpu.and_then(|cpu| state.terms.hidden_on(cpu)).is_some())
     }
 
     /// A process may have loaded a library since its destination was chosen. For a guest, the agent checks that.
@@ -191,10 +213,13 @@ impl Group {
     /// Prepares what takes too long for the blackout. The processes still run.
     pub fn examine(&self, processes: &[i32]) {
         let examined = processes.iter().map(|pid| (*pid, layout(*pid))).collect();
-        let state_bytes = self.lock().state_bytes;
+        let state_bytes = [self.cpu, self.lock().destination.unwrap_or(self.cpu)].map(|cpu| cpu.state_bytes);
         let survey = Survey { state_bytes, ..Survey::of(processes, self.carries_cpu_clocks) };
         // This fills the cache for the check in `store`.
         let _ = self.check_baseline(processes);
+        if self.breakpoints().contains(&true) {
+            breakpoints::examine(processes);
+        }
         let owners = owners::examine(&survey);
         let mut state = self.lock();
         (state.examined, state.owners, state.without_room) = (examined, owners, survey.without_room());
@@ -264,6 +289,11 @@ impl Group {
             self.examine(processes);
         }
         self.check_baseline(processes)?;
+        if let [here, there] = self.breakpoints()
+            && (here || there)
+        {
+            breakpoints::store(processes, there, dir)?;
+        }
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
         state.unreported.store(processes, dir)?;
@@ -332,11 +362,15 @@ impl Group {
     /// # Errors
     /// The file cannot be read, or a patch fails on another node than home. Without a file nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
+        self.set_terms(Terms::load(dir)?);
+        // Even at home, a process must not run with a breakpoint.
+        if let Some(why) = breakpoints::restore(processes, self.breakpoints()[0], dir).pop() {
+            return Err(io::Error::other(why));
+        }
         let mut restored = Restored { refused: owners::apply(processes, dir), ..Restored::default() };
         if let Some(why) = restored.refused.first().filter(|_| !self.is_home) {
             return Err(io::Error::other(format!("{why}; `moving.cpu_clocks = false` moves processes without patches")));
         }
-        self.set_terms(Terms::load(dir)?);
         self.lock().unreported = Unreported::restore(processes, dir)?;
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(restored),

@@ -3,14 +3,17 @@
 //! | code | may use |
 //! |---|---|
 //! | glibc | the features that its `loader` has marked as active |
-//! | a file that executes CPUID itself | all features of the CPU on which it was loaded |
+//! | a file that executes CPUID itself | all features of its `home`, whose answers it gets through [`breakpoints`] at its `sites` |
 //! | any other file | the instructions in its `code` |
 //!
 //! `xsave` adapts a process to another size of the XSAVE area. `clock_readers` searches the same files for reads of CPU time.
 
+pub mod breakpoints;
 mod clock_readers;
 mod code;
+mod home;
 mod loader;
+mod sites;
 mod xsave;
 
 use std::collections::BTreeSet;
@@ -20,6 +23,7 @@ use mosix_model::{Features, baseline};
 use mosix_sys::procfs;
 
 pub use self::code::{Code, LIBGCC};
+pub use self::home::HomeCpu;
 use self::loader::Loader;
 pub(crate) use self::xsave::StateSizes;
 pub use self::xsave::{changed_state_bytes, grown_state_bytes};
@@ -44,7 +48,7 @@ pub fn model() -> [u32; 4] {
 pub(crate) fn used(processes: &[i32]) -> Features {
     let files: Vec<Code> = processes.iter().flat_map(|pid| Code::mapped(*pid)).collect();
     // Decoding takes far longer than the search for CPUID.
-    let chosen = files.iter().try_fold(Features::default(), |all, code| Some(all.and(chosen_by(code))).filter(|all| *all != ALL));
+    let chosen = files.iter().try_fold(Features::default(), |all, code| Some(all.and(chosen_by(code, ALL))).filter(|all| *all != ALL));
     chosen.map_or(ALL, |chosen| files.iter().map(|code| or_all(code.instructions())).fold(chosen, Features::and))
 }
 
@@ -52,7 +56,7 @@ pub(crate) fn used(processes: &[i32]) -> Features {
 #[must_use]
 pub fn beyond_baseline(processes: &[i32], own: Features) -> BTreeSet<String> {
     let Some(baseline) = processes.first().and_then(|pid| baseline_of(*pid)) else { return BTreeSet::new() };
-    let describe = |code: Code| match chosen_by(&code) {
+    let describe = |code: Code| match chosen_by(&code, ALL) {
         ALL => Some(format!("{} asks the CPU for its features itself", code.name())),
         chosen => {
             let more = baseline.lacks(chosen.and(or_all(code.instructions())).within(own));
@@ -69,13 +73,15 @@ fn baseline_of(pid: i32) -> Option<Features> {
     baseline::parse(str::from_utf8(value).ok()?).ok()
 }
 
-/// The features that a mapped file may have chosen by the CPU on which it was loaded.
+/// The features that a mapped file may have chosen by the CPU on which it was loaded. CPUID has `shown` it these.
 #[must_use]
-pub fn chosen_by(code: &Code) -> Features {
+pub fn chosen_by(code: &Code, shown: Features) -> Features {
     or_all(if code.is_loader() {
         Loader::of(code.pid()).and_then(|loader| loader.map_or(Ok(ALL), |loader| loader.active()))
+    } else if code.name().contains("/glibc-hwcaps/") {
+        Ok(ALL)
     } else {
-        code.asks_cpu().map(|asks| if asks { ALL } else { Features::default() })
+        code.asks_cpu().map(|asks| if asks { shown } else { Features::default() })
     })
 }
 

@@ -21,6 +21,24 @@ fn check(result: c_long) -> io::Result<c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
+/// Whether `int 0x80` is a system call. A child tries it.
+pub(crate) fn has_32_bit_calls() -> bool {
+    const GETPID_32_BIT: u32 = 20;
+    // SAFETY: the child is a copy without an exit signal. It makes only system calls, of which getpid(2) changes no other register.
+    unsafe {
+        let child = libc::syscall(libc::SYS_clone, 0, 0, 0, 0, 0);
+        if child == 0 {
+            libc::prctl(libc::PR_SET_DUMPABLE, 0);
+            libc::signal(libc::SIGSEGV, libc::SIG_DFL);
+            std::arch::asm!("int 0x80", inout("eax") GETPID_32_BIT => _);
+            libc::_exit(0);
+        }
+        let mut status = -1;
+        while child > 0 && libc::waitpid(child as i32, &raw mut status, libc::__WCLONE) < 0 && *libc::__errno_location() == libc::EINTR {}
+        status == 0
+    }
+}
+
 /// I/O priority of a thread, as for ioprio_set(2).
 pub(crate) fn io_priority(thread: i32) -> io::Result<i32> {
     // SAFETY: no memory is involved.

@@ -8,11 +8,13 @@ use mosix_model::Features;
 use mosix_sys::procfs;
 use serde::{Deserialize, Serialize};
 
+use crate::cpu::HomeCpu;
+
 /// In the image directory: JSON.
 const FILE: &str = "terms";
 
 /// The default restricts nothing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Terms {
     /// Home filters incoming packets, so a socket that other machines can reach needs a recall.
@@ -23,6 +25,8 @@ pub struct Terms {
     pub withheld: Features,
     /// The [model](crate::cpu::model) of home's CPU. On another one, a compiler with `-march=native` needs a recall.
     pub cpu_model: Option<[u32; 4]>,
+    /// What the group gets from CPUID on a holder with more features.
+    pub home_cpu: Option<HomeCpu>,
     /// How home creates pseudo-terminals.
     pub terminals: Option<TerminalAccess>,
     /// The group has a user namespace, so the agent and the group see different owners of a file.
@@ -61,6 +65,12 @@ impl fmt::Display for TerminalAccess {
 }
 
 impl Terms {
+    /// The features of a `holder` that [breakpoints](crate::cpu::breakpoints) hide there; `None` if it has no more than home.
+    #[must_use]
+    pub fn hidden_on(&self, holder: Features) -> Option<Features> {
+        Some(self.home_cpu.as_ref()?.hidden_on(holder)).filter(|hidden| hidden.instructions != 0)
+    }
+
     /// Writes them to a directory.
     ///
     /// # Errors

@@ -18,7 +18,7 @@ pub fn free_cpus() -> Cpus {
 
 /// Attribute state for processes that have not left home.
 pub fn of_home(node: &Node) -> Arc<Group> {
-    Arc::new(Group::new(free_cpus()).with_cpu_clocks(node.config.moving.cpu_clocks))
+    Arc::new(Group::new(free_cpus()).with_cpu_clocks(node.config.moving.cpu_clocks).with_cpu(node.features))
 }
 
 /// Attribute state for processes of `home` on this node. `guest_cpus` does not apply to processes that have returned home.
@@ -31,5 +31,5 @@ pub fn of_guest(node: &Node, home: &str) -> Arc<Group> {
     } else {
         Group::new(of_guests.iter().map(|cpu| *cpu as usize).collect())
     };
-    Arc::new(group.with_cpu_clocks(node.config.moving.cpu_clocks))
+    Arc::new(group.with_cpu_clocks(node.config.moving.cpu_clocks).with_cpu(node.features))
 }

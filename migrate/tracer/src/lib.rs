@@ -35,6 +35,9 @@ pub use park::{Parked, Resumption};
 pub use requests::Requests;
 pub use tracer::{HoldId, Tracer};
 
+/// Returns `eax`, `ebx`, `ecx` and `edx` for a leaf and a subleaf of CPUID. `None`: the guest has no breakpoints.
+pub type Cpuid = fn(u32, u32) -> Option<[u32; 4]>;
+
 /// What a thread has done. It waits for an [`Answer`], unless it has ended.
 #[derive(Debug, Clone, Copy)]
 pub enum Event {
@@ -69,7 +72,8 @@ pub enum Answer {
     Return(i64),
     /// The call does not run, and ends as if a signal had interrupted it.
     Interrupt(Restart),
-    /// The call does not run. The thread stands still until [`Tracer::fail`], and makes the call again on another node.
+    /// The call does not run. The thread stands still until [`Tracer::fail`], and makes the call again on another node. After
+    /// [`Event::Returned`] or [`Event::Executed`] it stands still behind the call.
     Suspend,
     /// Another answer may follow. If a hold needs the thread before that, the call is interrupted.
     Later(Restart),

@@ -3,13 +3,14 @@
 use std::io;
 
 use libc::user_regs_struct;
-use mosix_sys::guest_tracer::{Catch, NOTE_DEADLINE};
+use mosix_sys::guest_tracer::{Catch, HOLD_32_BIT, MAY_BE_CPUID, NOTE_DEADLINE};
 use mosix_sys::procfs;
 use mosix_sys::sys::{self, Stop};
+use mosix_sys::visit::CS_64;
 
 use crate::calls::{Calls, EINTR, is_restart};
 use crate::park::Saved;
-use crate::{Answer, Call, Event, Restart};
+use crate::{Answer, Call, Cpuid, Event, Restart};
 
 const OPENING_CALLS: [i64; 4] = [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat];
 
@@ -160,6 +161,7 @@ impl Thread {
                 self.is_suspended = true;
                 return self.answer(tid, question, Answer::Interrupt(Restart::Always));
             }
+            (Question::Result | Question::Other, Answer::Suspend) => self.is_suspended = true,
             (Question::Call(_), Answer::Later(restart)) => {
                 self.state = State::Asks(Question::Call(Some(restart)));
                 return self.update(tid);
@@ -185,7 +187,7 @@ impl Thread {
     }
 
     /// Handles a stop that concerns no other thread.
-    pub(crate) fn on_stop(&mut self, tid: i32, stop: Stop) -> io::Result<Option<Event>> {
+    pub(crate) fn on_stop(&mut self, tid: i32, stop: Stop, cpuid: Option<Cpuid>) -> io::Result<Option<Event>> {
         match stop {
             Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } => {
                 self.is_group_stopped = signal != libc::SIGTRAP;
@@ -201,10 +203,17 @@ impl Thread {
                 self.hold_or_resume(tid)?;
             }
             Stop::Event { event: libc::PTRACE_EVENT_SECCOMP, .. } => {
-                let (call, data) = (Call::of(&sys::registers(tid)?), sys::event_message(tid)? as u16);
+                let (now, data) = (sys::registers(tid)?, sys::event_message(tid)? as u16);
+                let cpuid = cpuid.filter(|_| [HOLD_32_BIT, MAY_BE_CPUID].contains(&data) && now.cs == CS_64);
+                if let Some(values) = cpuid.and_then(|cpuid| cpuid(now.orig_rax as u32, now.rcx as u32)) {
+                    let [rax, rbx, rcx, rdx] = values.map(u64::from);
+                    sys::set_registers(tid, user_regs_struct { orig_rax: u64::MAX, rax, rbx, rcx, rdx, ..now })?;
+                    return self.resume(tid, 0).map(|()| None);
+                }
+                let call = Call::of(&now);
                 self.calls.note(tid, call)?;
                 match data {
-                    NOTE_DEADLINE => self.resume(tid, 0)?,
+                    NOTE_DEADLINE | MAY_BE_CPUID => self.resume(tid, 0)?,
                     _ if self.is_wanted => self.answer(tid, Question::Call(None), Answer::Interrupt(Restart::Always))?,
                     _ => return self.ask(Question::Call(None), Event::Call(call, data)),
                 }

@@ -12,7 +12,7 @@ use mosix_sys::waits::Library;
 
 use crate::park::{Parked, Places, Saved};
 use crate::thread::{Ending, Question, State, Thread, is_caught, status};
-use crate::{Answer, Event, undo};
+use crate::{Answer, Cpuid, Event, undo};
 
 /// Without `EXITKILL`, the calls that the filter stops would fail after a crash of the tracer.
 const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
@@ -51,10 +51,16 @@ pub struct Tracer {
     overdue: BTreeSet<i32>,
     /// Processes with threads that wait for the main thread to take a `SIGSTOP`.
     stopping: BTreeSet<i32>,
+    cpuid: Option<Cpuid>,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
 
 impl Tracer {
+    /// One for which `int 0x80` in 64-bit code stands for CPUID.
+    pub fn answering(cpuid: Cpuid) -> Self {
+        Self { cpuid: Some(cpuid), ..Self::default() }
+    }
+
     /// Traces all threads of these processes, and their future children. The processes must be frozen or parked. The threads in `parked` get the
     /// state that is recorded there.
     pub fn seize(&mut self, processes: &[i32], parked: &Parked) -> io::Result<()> {
@@ -342,10 +348,10 @@ impl Tracer {
             }
             Stop::Event { event: libc::PTRACE_EVENT_STOP, signal } if self.stopping.contains(&tid) => {
                 let is_over = signal != libc::SIGTRAP || !procfs::status(tid).is_ok_and(|status| has_pending_stop(&status));
-                let event = thread.on_stop(tid, stop)?;
+                let event = thread.on_stop(tid, stop, self.cpuid)?;
                 if is_over { self.end_stopping(tid).map(|()| event) } else { Ok(event) }
             }
-            _ => thread.on_stop(tid, stop),
+            _ => thread.on_stop(tid, stop, self.cpuid),
         }
     }
 

@@ -12,6 +12,8 @@ pub struct Site {
     pub is_home: bool,
     /// The guest is to get a seccomp filter even if it is at home, and has no network of its own.
     pub wants_filter: bool,
+    /// The CPU of this node.
+    pub cpu: mosix_model::Features,
 }
 
 /// A system call that only the guest's home can run.

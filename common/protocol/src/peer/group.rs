@@ -106,6 +106,8 @@ pub enum ToHolder {
         takes: MemoryMode,
         /// CPU features that the target knows to be in use. If the guest may use more by now, it stays.
         needs: Features,
+        /// The target's CPU.
+        cpu: Features,
     },
     /// New connections to the guest are held back.
     KeepsNew,

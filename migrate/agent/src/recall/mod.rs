@@ -10,7 +10,8 @@
 //!
 //! [`supervisor`] traces the guest, and gets the calls that its seccomp filter holds ([`program`]). [`special`] gets those that open a FIFO or device in
 //! a served directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
-//! prepare calls that then run here, [`forks`] gets new IDs from home, and [`status`] corrects results. A guest that is at home is never recalled;
+//! prepare calls that then run here, [`forks`] gets new IDs from home, [`status`] corrects results, and [`cpuid`] hides features.
+//! A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
 //! A held call is cancelled before it takes effect, and the copy makes it again ([`departure`]). The rest of the group runs
@@ -20,6 +21,7 @@
 pub(crate) mod anchors;
 mod backlog;
 mod births;
+mod cpuid;
 pub(crate) mod departure;
 mod descriptors;
 pub(crate) mod examine;
@@ -53,6 +55,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use mosix_attributes::cpu::breakpoints;
+use mosix_model::Features;
 use mosix_protocol::agent::{Carried, HeldCall, Setup, Site, Trees};
 use mosix_sys::guest_tracer::{RECORD, Request};
 use mosix_sys::seccomp;
@@ -109,6 +113,8 @@ impl FileLayout {
 #[derive(Default)]
 pub(crate) struct Recalls {
     is_home: bool,
+    /// The CPU of this node.
+    cpu: Features,
     /// Readable when a thread was suspended. `None`: the guest has no supervisor.
     bell: Option<File>,
     /// Home has been asked, and has not refused yet.
@@ -159,7 +165,8 @@ impl Recalls {
             supervisor::start(setup, surroundings, Helpers { waiting, kills: forwarder, family, memory: server }, files.checks_paths)
                 .context("cannot start the supervisor of system calls")?;
         let (bell, kills, memory) = (Some(bell), Some(Rc::new(kills)), memory.unwrap_or_default());
-        Ok(Self { is_home, starting: Some(starting), bell, backlog, files, fifos, kills, memory, ..Self::default() })
+        let cpu = surroundings.site.map(|site| site.cpu).unwrap_or_default();
+        Ok(Self { is_home, cpu, starting: Some(starting), bell, backlog, files, fifos, kills, memory, ..Self::default() })
     }
 
     /// Whether the guest is recalled before it reads home's files in `/proc`.
@@ -195,11 +202,16 @@ impl Recalls {
             ensure!(!self.memory.has_stand_ins(), "the process shares semaphores with its home, which needs a seccomp filter on this node");
             return Ok(());
         };
+        let has_breakpoints = terms.hidden_on(self.cpu).is_some();
+        ensure!(
+            !has_breakpoints || breakpoints::are_supported(),
+            "this node cannot hide the CPU features that the process's home lacks: boot it with ia32_emulation=on"
+        );
         starting.read_to_end(&mut Vec::new())?;
         let (pids, Self { is_home, files, memory, .. }) = (crate::migration::arriving(setup.pid, &setup.images_dir)?, &*self);
         program::add_to_images(
             setup,
-            program::Needs { is_home: *is_home, files, pids: &pids, placed: &carried.served, memory, checks_code },
+            program::Needs { is_home: *is_home, files, pids: &pids, placed: &carried.served, memory, checks_code, has_breakpoints },
         )?;
         self.arriving = pids.into_iter().filter(|pid| !carried.placeholders.contains(pid)).collect();
         Ok(())

@@ -29,11 +29,14 @@ pub(super) struct Needs<'a> {
     pub(super) memory: &'a HomeMemory,
     /// The guest must not load code beyond its baseline.
     pub(super) checks_code: bool,
+    /// See [`super::cpuid`].
+    pub(super) has_breakpoints: bool,
 }
 
-fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_code }: Needs<'_>) -> Vec<u8> {
+fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_code, has_breakpoints }: Needs<'_>) -> Vec<u8> {
     let has_network = setup.network.is_some();
     let program = filter::with_deadlines(&match (is_home, has_network) {
+        (false, _) if has_breakpoints => filter::away_with_breakpoints(),
         (false, _) => filter::away(),
         (true, true) => filter::at_home(),
         (true, false) => filter::only_signals(),

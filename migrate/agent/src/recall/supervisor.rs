@@ -30,7 +30,8 @@ use super::notifier::{Held, Notifier};
 use super::starts::Starts;
 use super::tracing::{self, Judge};
 use super::{
-    Surroundings, examine, kernel_files, messages, node_sockets, polled_ring, positions, register, served_pipes, status, terms, training,
+    Surroundings, cpuid, examine, kernel_files, messages, node_sockets, polled_ring, positions, register, served_pipes, status, terms,
+    training,
 };
 use crate::home_memory::{buffers, server};
 use crate::network::lookups;
@@ -70,6 +71,7 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
     // What the guest sends to its own group or session is not for us.
     nix::unistd::setsid()?;
     ignore_terminal_signals()?;
+    surroundings.site.into_iter().for_each(|site| cpuid::set_own(site.cpu));
     std::env::set_current_dir(DIRECTORY)?;
     let requests = Requests::listen(Path::new(DIRECTORY)).context("cannot create the socket of the guest's tracer")?;
     let namespaces = Namespaces { guest: File::open("/proc/self/ns/net")?, node: &surroundings.network };
@@ -101,7 +103,9 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
                 _ if is(&call, libc::SYS_lseek) => positions::answer(notifier, &call),
                 _ if served_pipes::answer(notifier, &call) => {}
                 true if served_pipes::source_of(&call).is_some() => notifier.run(&call),
-                false if let Some(held) = terms::as_recall(&call) => recall(notifier, &call, held, libc::EIO),
+                false if let Some(held) = terms::as_recall(&call).or_else(|| cpuid::as_recall(&call)) => {
+                    recall(notifier, &call, held, libc::EIO)
+                }
                 true if is(&call, libc::SYS_io_uring_enter) => polled_ring::answer(notifier, &call),
                 true if terms::is_filtered(&call) => node_sockets::answer_filtered(notifier, &call),
                 _ if has_network && is(&call, libc::SYS_listen) => {
@@ -125,12 +129,18 @@ enum FileWork {
     Status(Held, i32),
     /// The same for the stat file of a process with this start time.
     Stat(Held, i32, u64),
+    /// The call has loaded a program, or mapped code at this address.
+    Breakpoints(Held, Option<u64>),
 }
 
 impl FileWork {
     fn answer(self, notifier: &Notifier) {
         match self {
             Self::Correct(call) => status::answer(notifier, &call),
+            Self::Breakpoints(call, address) => match cpuid::set_breakpoints(call.tid, address) {
+                Some(held) => recall(notifier, &call, held, libc::EIO),
+                None => notifier.run(&call),
+            },
             Self::Stat(call, pid, start_ticks) => {
                 stat_files::cover_start(pid, start_ticks);
                 notifier.run(&call);
@@ -182,8 +192,16 @@ impl Judge for Sorter {
         pass_on(queue, *call)
     }
 
-    fn on_success(&mut self, call: &Held) -> Option<Answer> {
-        if status::correct_at_once(call) { Some(Answer::Continue) } else { pass_on(&self.files, FileWork::Correct(*call)) }
+    fn on_success(&mut self, call: &Held, result: u64) -> Option<Answer> {
+        match result {
+            _ if cpuid::maps_code(call) => pass_on(&self.files, FileWork::Breakpoints(*call, Some(result))),
+            0 if !status::correct_at_once(call) => pass_on(&self.files, FileWork::Correct(*call)),
+            _ => Some(Answer::Continue),
+        }
+    }
+
+    fn on_start(&mut self, call: &Held) -> Option<Answer> {
+        if cpuid::are_hidden() { pass_on(&self.files, FileWork::Breakpoints(*call, None)) } else { Some(Answer::Continue) }
     }
 }
 
@@ -205,6 +223,7 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
         return recall(notifier, call, HeldCall::new(&name, "a shared value", false), libc::EIO);
     }
     let object = match calls::decide(call.number, &call.arguments, has_network) {
+        Decision::Run if cpuid::maps_code(call) => return notifier.answer(call, Answer::Watch),
         Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
         Decision::Recall | Decision::Socket | Decision::Clone => Some(String::new()),
         Decision::Process(index) => Some(format!("process {}", call.arguments[index] as i32)),

@@ -23,13 +23,16 @@ pub(super) fn publish(images_dir: &Path) -> Result<Terms> {
 }
 
 /// For the supervisor, once the guest runs.
-pub(super) fn published() -> Terms {
+pub(super) fn published() -> &'static Terms {
     static TERMS: OnceLock<Terms> = OnceLock::new();
-    *TERMS.get_or_init(|| Terms::load(Path::new(WORKSHOP)).unwrap_or_default())
+    TERMS.get_or_init(|| Terms::load(Path::new(WORKSHOP)).unwrap_or_default())
 }
 
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
-    if i64::from(call.number) == libc::SYS_mmap && call.arguments[2] as i32 & libc::PROT_EXEC != 0 {
+    if i64::from(call.number) == libc::SYS_mmap
+        && call.arguments[2] as i32 & libc::PROT_EXEC != 0
+        && call.arguments[3] as i32 & libc::MAP_ANONYMOUS == 0
+    {
         let library = code_beyond_baseline(call.tid, format!("fd/{}", call.arguments[4] as i32))?;
         return Some(HeldCall::new("mmap(2)", &library, false));
     }

@@ -28,8 +28,10 @@ const MAX_EVENTS: usize = 16;
 /// Decides about held calls. `None`: another thread answers.
 pub(super) trait Judge {
     fn on_call(&mut self, call: &Held, births: &Births) -> Option<Answer>;
-    /// A watched call has returned 0.
-    fn on_success(&mut self, call: &Held) -> Option<Answer>;
+    /// A watched call has returned this value.
+    fn on_success(&mut self, call: &Held, result: u64) -> Option<Answer>;
+    /// An execve(2) has succeeded, and the program has not run.
+    fn on_start(&mut self, call: &Held) -> Option<Answer>;
 }
 
 /// A thread that is stopped for the emulation of an access.
@@ -58,7 +60,7 @@ pub(super) fn run(
 ) -> Result<()> {
     let (usual_nice, mut is_urgent) = (getpriority_process(Some(gettid()))?, false);
     let stops = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let (mut tracing, mut has_more) = (Tracing::default(), false);
+    let (mut tracing, mut has_more) = (Tracing { tracer: Tracer::answering(super::cpuid::answer), ..Tracing::default() }, false);
     loop {
         let all = [stops.as_fd(), notifier.bell(), forks.as_fd()].into_iter().chain(requests.interests());
         let mut fds: Vec<_> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
@@ -130,22 +132,25 @@ impl Tracing {
         Ok(true)
     }
 
+    fn hold(&mut self, tid: i32, number: i64, arguments: [u64; 6]) -> Held {
+        self.last_id += 1;
+        *self.calls.entry(tid).insert_entry(Held { id: self.last_id, tid, number: number as u32, arguments }).get()
+    }
+
     fn on_event(&mut self, tid: i32, event: Event, births: &Births, judge: &mut impl Judge) -> Option<Answer> {
         const UNIMPLEMENTED: Answer = Answer::Return(-(libc::ENOSYS as i64));
         match event {
-            Event::Call(call, HOLD) => {
-                self.last_id += 1;
-                let held = Held { id: self.last_id, tid, number: call.number as u32, arguments: call.arguments };
-                self.calls.insert(tid, held);
-                judge.on_call(&held, births)
-            }
+            Event::Call(call, HOLD) => judge.on_call(&self.hold(tid, call.number, call.arguments), births),
+            Event::Executed(_) => judge.on_start(&self.hold(tid, libc::SYS_execve, [0; 6])),
             Event::Call(call, HOLD_32_BIT) => {
                 eprintln!("mosix-agent: system call {} of a 32-bit program fails: it needs the guest's home, and cannot move", call.number);
                 Some(UNIMPLEMENTED)
             }
             // A filter of the process asks for a tracer, and it has none of its own.
             Event::Call(..) => Some(UNIMPLEMENTED),
-            Event::Returned(0) => self.calls.get(&tid).map_or(Some(Answer::Continue), |call| judge.on_success(call)),
+            Event::Returned(result @ 0..) => {
+                self.calls.get(&tid).map_or(Some(Answer::Continue), |call| judge.on_success(call, result.cast_unsigned()))
+            }
             Event::Ended(_) => self.calls.remove(&tid).and(None),
             _ => Some(Answer::Continue),
         }

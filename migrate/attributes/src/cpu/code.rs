@@ -22,13 +22,16 @@ const GLIBC: [&str; 4] = [LOADER, "/libc.so.6", "/libm.so.6", "/libmvec.so.1"];
 const GCC: [&str; 2] = [LIBGCC, "/libstdc++.so"];
 /// Part of the path of GCC's runtime library.
 pub const LIBGCC: &str = "/libgcc_s.so";
-const MAX_INSTRUCTION_BYTES: usize = 15;
-const PIECE_BYTES: u64 = 1 << 20;
+pub(super) const MAX_INSTRUCTION_BYTES: usize = 15;
+pub(super) const PIECE_BYTES: u64 = 1 << 20;
 /// Maximum number of files in a [`Cache`].
 const MAX_CACHED: usize = 4096;
 
 /// Results by the version of a file.
-pub(super) struct Cache<T>(Mutex<BTreeMap<(u64, u64, i64, i64), T>>);
+pub(super) struct Cache<T>(Mutex<BTreeMap<Version, T>>);
+
+/// Device, inode and time of the last change.
+type Version = (u64, u64, i64, i64);
 
 impl<T: Clone> Cache<T> {
     pub(super) const fn new() -> Self {
@@ -36,19 +39,24 @@ impl<T: Clone> Cache<T> {
     }
 
     pub(super) fn get(&self, code: &Code, read: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
-        let found = std::fs::metadata(format!("/proc/{}/{}", code.pid, code.link))?;
-        let (key, lock) = ((found.dev(), found.ino(), found.ctime(), found.ctime_nsec()), || self.0.lock());
-        if let Some(known) = lock().get(&key) {
+        let version = code.version()?;
+        if let Some(known) = self.0.lock().get(&version) {
             return Ok(known.clone());
         }
-        if !found.is_file() {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        let (value, mut all) = (read(&mosix_sys::user::open_link(code.pid, &code.link)?)?, lock());
+        Ok(self.insert(version, read(&mosix_sys::user::open_link(code.pid, &code.link)?)?))
+    }
+
+    /// Takes a result that another node has read.
+    pub(super) fn put(&self, code: &Code, value: T) {
+        drop(code.version().map(|version| self.insert(version, value)));
+    }
+
+    fn insert(&self, version: Version, value: T) -> T {
+        let mut all = self.0.lock();
         if all.len() >= MAX_CACHED {
             all.clear();
         }
-        Ok(all.entry(key).or_insert(value).clone())
+        all.entry(version).or_insert(value).clone()
     }
 }
 
@@ -88,7 +96,9 @@ impl Code {
         &self.name
     }
 
-    pub(super) fn pid(&self) -> i32 {
+    /// Its process.
+    #[must_use]
+    pub fn pid(&self) -> i32 {
         self.pid
     }
 
@@ -96,18 +106,33 @@ impl Code {
         self.name.contains(LOADER)
     }
 
+    pub(super) fn is_glibc(&self) -> bool {
+        self.is_among(&GLIBC)
+    }
+
+    /// Whether it is a library of glibc or GCC.
+    pub(super) fn is_runtime(&self) -> bool {
+        self.is_glibc() || self.is_among(&GCC)
+    }
+
+    fn version(&self) -> io::Result<Version> {
+        let found = std::fs::metadata(format!("/proc/{}/{}", self.pid, self.link))?;
+        if found.is_file() {
+            Ok((found.dev(), found.ino(), found.ctime(), found.ctime_nsec()))
+        } else {
+            Err(io::ErrorKind::InvalidInput.into())
+        }
+    }
+
     fn is_among(&self, names: &[&str]) -> bool {
         names.iter().any(|name| self.name.contains(name))
     }
 
-    /// Whether it asks the CPU for its features, or the loader has chosen it by them.
+    /// Whether it asks the CPU for its features.
     pub(super) fn asks_cpu(&self) -> io::Result<bool> {
         static KNOWN: Cache<bool> = Cache::new();
-        if self.name.contains("/glibc-hwcaps/") {
-            return Ok(true);
-        }
         let search = |piece: &[u8], length| if asks_cpu(piece) { ControlFlow::Break(()) } else { ControlFlow::Continue(length) };
-        Ok(!self.is_among(&GLIBC) && !self.is_among(&GCC) && KNOWN.get(self, |file| scan(file, false, search))?)
+        Ok(!self.is_runtime() && KNOWN.get(self, |file| scan(file, false, search))?)
     }
 
     /// The features of the instructions in it. Data among the code can only add some. Of glibc, only the functions without variants count.
@@ -118,7 +143,7 @@ impl Code {
         static KNOWN: Cache<Features> = Cache::new();
         KNOWN.get(self, |file| {
             let mut used = [false; 256];
-            scan(file, self.is_among(&GLIBC), |piece, length| ControlFlow::Continue(decode(piece, length, &mut used)))?;
+            scan(file, self.is_glibc(), |piece, length| ControlFlow::Continue(decode(piece, length, &mut used)))?;
             // Each Rust program maps this library. Its one XGETBV follows a CPUID that allows it, and a move to a CPU without XSAVE
             // is repeated if a thread is in between.
             used[usize::from(CpuidFeature::XSAVE as u8)] &= !self.is_among(&[LIBGCC]);
@@ -130,8 +155,8 @@ impl Code {
 /// Passes the code to `take` in pieces, each with the length in which instructions may begin. `take` returns where the next piece begins. True if
 /// it breaks.
 fn scan(file: &File, only_exported: bool, mut take: impl FnMut(&[u8], usize) -> ControlFlow<(), usize>) -> io::Result<bool> {
-    let (whole, mut piece) = (0..file.metadata()?.len(), Vec::new());
-    for Range { mut start, end } in code_in(file, only_exported).filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from([whole])) {
+    let mut piece = Vec::new();
+    for Range { mut start, end } in code_ranges(file, only_exported)? {
         while start < end {
             piece.resize((end - start).min(PIECE_BYTES + MAX_INSTRUCTION_BYTES as u64) as usize, 0);
             file.read_exact_at(&mut piece, start)?;
@@ -140,6 +165,12 @@ fn scan(file: &File, only_exported: bool, mut take: impl FnMut(&[u8], usize) -> 
         }
     }
     Ok(false)
+}
+
+/// Without sections, the whole file may be code.
+pub(super) fn code_ranges(file: &File, only_exported: bool) -> io::Result<Vec<Range<u64>>> {
+    let whole = 0..file.metadata()?.len();
+    Ok(code_in(file, only_exported).filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from([whole])))
 }
 
 /// The offsets of the executable sections, or of the exported functions in them.

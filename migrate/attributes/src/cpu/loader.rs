@@ -19,7 +19,7 @@ use super::code::{Cache, Code};
 use crate::patch::{LOADER, Memory, unexpected};
 
 /// The leaves and subleaves of CPUID in the order of the list.
-const LEAVES: [(u32, u32); 4] = [(1, 0), (7, 0), (0x8000_0001, 0), (0xd, 1)];
+pub(super) const LEAVES: [(u32, u32); 4] = [(1, 0), (7, 0), (0x8000_0001, 0), (0xd, 1)];
 /// The offset of the list. An entry has the four registers as the CPU has returned them, and then their active bits.
 const LIST: u64 = 20;
 const ENTRY_BYTES: u64 = 32;

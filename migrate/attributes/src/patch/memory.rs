@@ -46,7 +46,11 @@ impl Memory {
     }
 
     pub(crate) fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
-        code_writer::write(self.pid, &self.file, &[(address, bytes)])
+        self.write_pieces(&[(address, bytes)])
+    }
+
+    pub(crate) fn write_pieces(&self, pieces: &[(u64, &[u8])]) -> io::Result<()> {
+        code_writer::write(self.pid, &self.file, pieces)
     }
 
     /// Writes `contents` to `area`, and then the jumps that are missing. Each of `jumps` is an address, the original bytes there, and the jump.
@@ -62,6 +66,6 @@ impl Memory {
             }
         }
         let jumps = missing.iter().map(|(address, jump)| (*address, jump.as_slice()));
-        code_writer::write(self.pid, &self.file, &[(area, contents)].into_iter().chain(jumps).collect::<Vec<_>>())
+        self.write_pieces(&[(area, contents)].into_iter().chain(jumps).collect::<Vec<_>>())
     }
 }

@@ -69,6 +69,7 @@ struct Instruction(u16, u8, u8, u32);
 const ALLOW: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW);
 const HOLD: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::HOLD as u32);
 const HOLD_32_BIT: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::HOLD_32_BIT as u32);
+const MAY_BE_CPUID: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::MAY_BE_CPUID as u32);
 const NOTE_DEADLINE: Instruction = Instruction(RETURN, 0, 0, libc::SECCOMP_RET_TRACE | guest_tracer::NOTE_DEADLINE as u32);
 /// Ends each of our programs, and is never reached. Its constant is "MOSX".
 const SIGNATURE: Instruction = Instruction(RETURN, 0, 0, 0x4d4f_5358);
@@ -76,9 +77,20 @@ const SIGNATURE: Instruction = Instruction(RETURN, 0, 0, 0x4d4f_5358);
 /// The program of a guest on another node than its home: holds each call that may be a recall.
 #[must_use]
 pub fn away() -> Vec<u8> {
+    away_with(ALLOW)
+}
+
+/// The same on a CPU whose further features are hidden: also stops each `int 0x80`, and holds each call that makes memory executable.
+#[must_use]
+pub fn away_with_breakpoints() -> Vec<u8> {
+    let if_code = |number| if_call(number, vec![load(2), Instruction(IF_ANY_BIT, 0, 1, libc::PROT_EXEC as u32), HOLD]);
+    prepend_native([libc::SYS_mmap, libc::SYS_mprotect, libc::SYS_pkey_mprotect].map(if_code).concat(), &away_with(MAY_BE_CPUID))
+}
+
+fn away_with(other_32_bit_calls: Instruction) -> Vec<u8> {
     let mut compat = vec![Instruction(LOAD, 0, 0, NUMBER)];
     compat.extend(COMPAT_RECALLS.iter().flat_map(|range| within(*range, HOLD_32_BIT)));
-    compat.push(ALLOW);
+    compat.push(other_32_bit_calls);
     let mut program = by_architecture(compat);
     for call in TABLE {
         if let Class::RecallIf(condition) = call.class {

@@ -280,7 +280,8 @@ impl GuestTask {
         let trees = Trees { folders: std::mem::take(&mut arrival.trees), is_root: group.process.uid == 0 };
         let has_served_pipes = setup.served.iter().any(|file| file.stream);
         let needs_no_filter = self.network.is_none() && !has_served_pipes && mosix_home::excludes_tracer(&group.host.home, group.id());
-        let site = Site { is_home: group.is_at_home(), wants_filter: arrival.body.is_unstarted() || !needs_no_filter };
+        let site =
+            Site { is_home: group.is_at_home(), wants_filter: arrival.body.is_unstarted() || !needs_no_filter, cpu: group.node().features };
         let (is_kept, key) = (arrival.is_placed && seat::is_plain(&setup, &trees), arrival.key.filter(|_| seat::may_share(&setup, &trees)));
         let (seat, agent) = match arrival.seat.filter(|_| is_kept).and_then(|id| group.host.seats.take(id, (&trees, key), &job)) {
             Some((seat, agent)) => seat.begin(&agent, group.stamp, (site, setup, trees)).map(|()| (seat, agent))?,
@@ -363,6 +364,7 @@ impl GuestTask {
             Ok(own) => own,
             Err(error) => return self.restore_failed(classify(&error)).await,
         };
+        group.info.borrow_mut().needs.set_shown(group.attributes.shown_features());
         let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
         match held {
             Ok(()) => self.step(On::Restored).await,

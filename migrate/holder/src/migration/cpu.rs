@@ -1,7 +1,7 @@
 //! CPU features that the processes here may use.
 //!
-//! A guest brings its needs along. If this CPU has more features, code that the guest loads here may [choose](cpu::chosen_by) them. A new program is
-//! recognized by the random address of its arguments: each exec(2) chooses a new one, and neither fork(2) nor a move changes it.
+//! A guest brings its needs along. If this CPU has more features, code that the guest loads here may [choose](cpu::chosen_by) those that are not
+//! hidden from it. A new program is recognized by the random address of its arguments: each exec(2) chooses a new one, and neither fork(2) nor a move changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +22,8 @@ pub(crate) struct Needs {
     before: Features,
     /// Instructions of this node.
     own: Features,
+    /// Those that CPUID can show it.
+    shown: Features,
     /// Its processes.
     group: Freezer,
     /// Empty if this CPU has no additional features.
@@ -37,7 +39,11 @@ struct State {
 
 impl Needs {
     pub(crate) fn new(before: Features, own: Features, group: Freezer) -> Self {
-        Self { before, own: Features::of_bits(own.instructions), group, state: Arc::default() }
+        Self { before, own: Features::of_bits(own.instructions), shown: own, group, state: Arc::default() }
+    }
+
+    pub(crate) fn set_shown(&mut self, shown: Features) {
+        self.shown = shown;
     }
 
     /// Records the code that has made its choice before the move. Call this when the guest is complete and has not run here yet.
@@ -51,8 +57,16 @@ impl Needs {
     pub(crate) fn inspect(&self) {
         if !self.before.covers(self.own) {
             let new = self.mapped().into_iter().filter(|(key, _)| !self.lock().on_arrival.contains(key));
-            let chosen = new.map(|(_, code)| cpu::chosen_by(&code)).fold(Features::default(), Features::and);
+            let chosen = new.map(|(_, code)| self.chosen_by(&code)).fold(Features::default(), Features::and);
             self.lock().chosen = self.own.within(chosen);
+        }
+    }
+
+    fn chosen_by(&self, code: &Code) -> Features {
+        match cpu::breakpoints::can_stop(code.pid()) {
+            true if self.before.covers(self.own.within(self.shown)) => Features::default(),
+            true => cpu::chosen_by(code, self.shown).within(self.shown),
+            false => cpu::chosen_by(code, self.shown),
         }
     }
 

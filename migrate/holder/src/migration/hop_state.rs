@@ -27,6 +27,8 @@ pub struct HopOrder {
     pub(crate) takes: MemoryMode,
     /// CPU features that the target was asked for.
     pub(crate) needs: Features,
+    /// The target's CPU.
+    pub(crate) cpu: Features,
 }
 
 /// Timing of a dump that has been sent.

@@ -77,9 +77,9 @@ impl Hop {
         requests: &mut Requests,
         events: &mpsc::Sender<E>,
     ) -> Result<Self> {
-        let HopOrder { stamp, ref target, takes, needs } = *order;
+        let HopOrder { stamp, ref target, takes, needs, cpu } = *order;
         let (node, asked) = (group.node().clone(), needs.adapting());
-        group.attributes.set_state_bytes(node.features.state_bytes, needs.state_bytes);
+        group.attributes.set_destination(cpu);
         // The way home stays open: a recall or an eviction cannot wait for a call that may never return.
         let leaves = (*target != group.home).then(|| group.freezer.clone());
         check_calls(leaves.as_ref())?;

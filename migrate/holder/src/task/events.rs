@@ -177,8 +177,8 @@ impl GuestTask {
         match message {
             ToHolder::Commit => self.on_arrival(ArrivalEvent::Commit).await,
             ToHolder::Abort { why } => self.on_arrival(ArrivalEvent::Abort { why }).await,
-            ToHolder::Dump { stamp, target, takes, needs } => {
-                self.on_hop(HopEvent::Ordered(HopOrder { stamp, target, takes, needs })).await
+            ToHolder::Dump { stamp, target, takes, needs, cpu } => {
+                self.on_hop(HopEvent::Ordered(HopOrder { stamp, target, takes, needs, cpu })).await
             }
             ToHolder::KeepsNew => self.on_hop(HopEvent::ConnectionsHeld).await,
             ToHolder::Quiet => self.on_hop(HopEvent::Quiet).await,

@@ -46,7 +46,7 @@ impl DeputyTask {
             FromHolder::Accepted { keys, record, takes } => {
                 if let Some(migration) = &mut self.migration {
                     migration.accepted(keys, takes);
-                    migration.state_bytes = record.features.state_bytes;
+                    migration.cpu = record.features;
                 }
                 self.node.scheduler.heard(record);
                 self.step(migration_id, On::Accepted).await;

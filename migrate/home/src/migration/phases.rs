@@ -130,11 +130,11 @@ impl DeputyTask {
     async fn start_copy(&mut self) -> Option<Input> {
         FailPoint::Accepted.reach();
         let (stamp, migration) = (self.machine.migration_id(), self.migration.as_ref()?);
-        let (order, takes) = (migration.order()?, migration.takes());
+        let (order, takes, cpu) = (migration.order()?, migration.takes(), migration.cpu);
         // A holder that cannot adapt the process to this size refuses the dump.
         let (target, needs) =
-            (self.node.name_of(order.target), mosix_model::Features { state_bytes: migration.state_bytes, ..order.request.needs });
-        self.body.iter().for_each(|body| body.attributes().set_state_bytes(self.node.features.state_bytes, needs.state_bytes));
+            (self.node.name_of(order.target), mosix_model::Features { state_bytes: cpu.state_bytes, ..order.request.needs });
+        self.body.iter().for_each(|body| body.attributes().set_destination(cpu));
         migration.progress(format!("{target} is ready; copying memory, then freezing"));
         if !order.is_checkpoint() {
             let of = self.movement(order, self.info.borrow().node);
@@ -153,7 +153,7 @@ impl DeputyTask {
             return self.dump_body(stamp, target).await;
         }
         match self.holder.link() {
-            Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes, needs }),
+            Some(holder) => holder.send(ToHolder::Dump { stamp, target, takes, needs, cpu }),
             None => self.dump_failed(stamp, MoveError::failed("the process has just ended")),
         }
         is_rebuild.then_some(Input::Introduced)

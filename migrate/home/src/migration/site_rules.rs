@@ -96,6 +96,7 @@ impl DeputyTask {
             let mut terms = Terms {
                 filters_incoming: filter.drops_incoming,
                 cpu_model: Some(mosix_attributes::cpu::model()),
+                home_cpu: Some(mosix_attributes::cpu::HomeCpu::new(self.node.features)),
                 terminals: TerminalAccess::here(),
                 is_in_container: self.container.is_some(),
                 keeps_cpu_clocks: self.node.config.moving.cpu_clocks,

@@ -64,8 +64,8 @@ pub(crate) struct Migration {
     keys: Vec<(u16, String)>,
     /// How the destination can receive memory.
     takes: MemoryMode,
-    /// The size of the destination's XSAVE area.
-    pub(crate) state_bytes: u16,
+    /// The destination's CPU.
+    pub(crate) cpu: mosix_model::Features,
     /// Load record of a destination whose policy has refused the move.
     refusal: Option<Record>,
     /// Interrupts the dump of the home body.
@@ -106,7 +106,7 @@ impl Migration {
             order: Some(order),
             keys: Vec::new(),
             takes: MemoryMode::Images,
-            state_bytes: 0,
+            cpu: mosix_model::Features::default(),
             refusal: None,
             interrupt: Rc::default(),
             error: FirstError::default(),

@@ -55,7 +55,13 @@ struct World {
 }
 
 fn hop_order() -> HopOrder {
-    HopOrder { stamp: MigrationId { group: 1, epoch: 2 }, target: "node2".into(), takes: MemoryMode::Images, needs: Features::default() }
+    HopOrder {
+        stamp: MigrationId { group: 1, epoch: 2 },
+        target: "node2".into(),
+        takes: MemoryMode::Images,
+        needs: Features::default(),
+        cpu: Features::default(),
+    }
 }
 
 impl World {
