@@ -24,7 +24,7 @@ use crate::{local_flush, remote_flush};
 
 /// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
 pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
-    let live_state = inspect_running(&members(), attributes)?;
+    let live_state = inspect_running(&members(), attributes, || ())?;
     dumper.dump(&options(), &mut |stage| {
         if !matches!(stage, DumpStage::Stopped) {
             return Ok(());

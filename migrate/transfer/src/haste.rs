@@ -1,6 +1,8 @@
 //! How urgently this node needs the memory of the processes that are leaving it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use antidote::Mutex;
@@ -9,6 +11,7 @@ use mosix_sys::pause::Pause;
 
 /// `mosixd` repeats an urgency with each sample. It ends by itself in case `mosixd` does.
 const LIFETIME: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What `mosixd` has said last. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -25,15 +28,30 @@ impl Haste {
         said.filter(|(_, at)| at.elapsed() < LIFETIME).map_or(Urgency::None, |(urgency, _)| urgency)
     }
 
-    /// A callback for one round: says whether to copy at full speed, and stops the processes when that is due. They run again when it is dropped.
-    pub(crate) fn watch(&self, pids: Vec<i32>) -> impl Fn() -> bool + Sync {
-        let pauses = OnceLock::<Vec<Pause>>::new();
-        move || {
-            let urgency = self.urgency();
-            if urgency == Urgency::Stop {
-                pauses.get_or_init(|| pids.iter().copied().map(Pause::begin).collect());
+    /// Stops the processes as soon as that is due, for at most `limit`. Nothing else can stop or examine them meanwhile.
+    pub(crate) fn brake(&self, pids: Vec<i32>, limit: Duration) -> Brake {
+        let (haste, (release, released)) = (self.clone(), channel());
+        let watch = move || {
+            while haste.urgency() != Urgency::Stop {
+                if released.recv_timeout(WATCH_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
             }
-            urgency != Urgency::None
+            let _pauses: Vec<Pause> = pids.into_iter().map(Pause::begin).collect();
+            let _ = released.recv_timeout(limit);
+        };
+        Brake(Builder::new().name("brake".into()).spawn(watch).ok().map(|watcher| (release, watcher)))
+    }
+}
+
+/// The processes run again when this is dropped.
+pub(crate) struct Brake(Option<(Sender<()>, JoinHandle<()>)>);
+
+impl Drop for Brake {
+    fn drop(&mut self) {
+        if let Some((release, watcher)) = self.0.take() {
+            drop(release);
+            let _ = watcher.join();
         }
     }
 }

@@ -11,15 +11,18 @@ use mosix_stub::stub_image::is_stub;
 use crate::cpu_limit::CpuLimited;
 use crate::remote_flush;
 
-/// Flushes written files while the process still runs, which leaves little of this for the blackout.
+/// Flushes written files while the process still runs, which leaves little of this for the blackout. The result of `brake` is kept during the long steps
+/// that need no visit.
 ///
 /// # Errors
 /// The flush fails, a process has nearly used up its CPU time, or it has restricted itself since the eligibility check in a way that cannot be restored.
-pub(crate) fn inspect_running(pids: &[i32], attributes: &Group) -> Result<LiveState> {
+pub(crate) fn inspect_running<T>(pids: &[i32], attributes: &Group, brake: impl FnOnce() -> T) -> Result<LiveState> {
     mosix_files::check_mapped_locks(pids)?;
     prepare_partial_calls(pids);
+    let brake = brake();
     remote_flush::flush(pids)?;
     attributes.examine(pids);
+    drop(brake);
     let live_state = LiveState { limited: CpuLimited::among(pids)?, oom_scores: attributes.oom_scores() };
     let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
     let inside = attributes.ask(&programs);

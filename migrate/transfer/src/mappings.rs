@@ -62,10 +62,17 @@ pub(crate) struct EarlierFlags {
 }
 
 impl EarlierFlags {
-    /// `None` if the process is small, or has locked memory. Also loads what the check at the stop needs.
+    /// Begins to load what speeds up the [`check`] of a large process. No move waits for that.
+    pub(crate) fn prepare(pids: &[i32]) {
+        let load = || mapping_flags::load().inspect_err(|error| tracing::debug!("the downtime grows with the memory: {error}"));
+        if pids.iter().copied().any(is_large) {
+            drop(std::thread::Builder::new().spawn(load));
+        }
+    }
+
+    /// `None` if the process is small, or has locked memory.
     pub(crate) fn read(pid: i32) -> Option<Self> {
-        procfs::resident_bytes(pid).filter(|bytes| *bytes >= MIN_COPIED_BYTES)?;
-        let _ = mapping_flags::read(pid).inspect_err(|error| tracing::debug!("the downtime grows with the memory: {error}"));
+        is_large(pid).then_some(())?;
         let smaps = smaps(pid);
         let all = Mapping::all(&smaps);
         let advice = all.iter().filter_map(|it| it.entry.addresses().map(|range| ((range.start, range.end), it.advice()))).collect();
@@ -81,6 +88,10 @@ impl EarlierFlags {
         ensure!(now.into_iter().all(is_same), MoveError::transient("the process has just called madvise(2) or mlock(2); try again"));
         Ok(())
     }
+}
+
+fn is_large(pid: i32) -> bool {
+    procfs::resident_bytes(pid).is_some_and(|bytes| bytes >= MIN_COPIED_BYTES)
 }
 
 /// What becomes of a dump.
@@ -162,6 +173,7 @@ mod tests {
         let mut answers = BufReader::new(output).lines();
         let mut advise = |advice| assert_eq!(writeln!(input, "{advice}").and_then(|()| answers.next().unwrap()).unwrap(), "0");
         advise(libc::MADV_NORMAL);
+        mapping_flags::load().unwrap();
         for advice in [libc::MADV_DONTFORK, libc::MADV_WIPEONFORK, libc::MADV_DONTDUMP, libc::MADV_DOFORK] {
             let earlier = EarlierFlags::read(pid).unwrap();
             earlier.confirm(mapping_flags::read(pid).unwrap()).unwrap();

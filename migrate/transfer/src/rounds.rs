@@ -2,7 +2,7 @@
 
 use std::io::Read;
 use std::sync::OnceLock;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use mosix_api::control::{Downtime, Round};
@@ -13,7 +13,7 @@ use mosix_pages::source::{Cutoff, Rewrites, RoundFigures};
 use mosix_pages::{Outlet, Source};
 use mosix_wire::blocking::Breaker;
 
-use crate::haste::Haste;
+use crate::haste::{Brake, Haste};
 use crate::members::with_orphans;
 use crate::postcopy::Supplier;
 use crate::send::{Link, Pages};
@@ -101,9 +101,14 @@ impl Copying {
         if self.is_futile { Ok(()) } else { self.round(record, &|| ()).map(drop) }
     }
 
+    /// See [`Haste::brake`].
+    pub(crate) fn brake(&self, limit: Duration) -> Brake {
+        self.haste.brake(self.source.members().map(|(pid, _)| pid).collect(), limit)
+    }
+
     /// `after_batch` is called whenever some pages have been sent. Also returns the outlook at which the round was cut off for a post-copy.
     fn round(&mut self, record: &mut Downtime, after_batch: &(dyn Fn() + Sync)) -> Result<(RoundFigures, Rewrites, Option<Outlook>)> {
-        let watch = self.haste.watch(self.source.members().map(|(pid, _)| pid).collect());
+        let _brake = self.brake(Duration::MAX);
         let cut_off = OnceLock::new();
         let is_reached = |outlook: &Outlook| {
             let is_switch = self.supplier.as_ref().is_some_and(|supplier| switches(supplier, outlook, self.haste.urgency()));
@@ -112,7 +117,7 @@ impl Copying {
         let cutoff = self.supplier.as_ref().map(|supplier| Cutoff { limit: supplier.limit(), is_reached: &is_reached });
         let is_urgent = || {
             after_batch();
-            watch()
+            self.haste.urgency() != Urgency::None
         };
         let (figures, rewrites) = self.source.round_until(&mut self.outlet, &is_urgent, cutoff)?;
         self.outlet.await_answers(|link, answers| link.get_mut().read_exact(answers)).context("the destination does not answer")?;

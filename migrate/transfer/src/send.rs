@@ -20,6 +20,7 @@ use mosix_config::Moving;
 use mosix_criu::images::processes_in;
 use mosix_criu::{DumpOptions, GHOST_LIMIT_BYTES};
 use mosix_files::trees::{nameless, reopened};
+use mosix_model::Urgency;
 use mosix_pages::precopy::Goal;
 use mosix_pages::{Options, Outlet, OutletOptions, Source, TrackKind};
 use mosix_protocol::agent::{Carried, Placed};
@@ -40,6 +41,8 @@ use super::{Form, Precopy, files, follow, remote_flush, saved_registers};
 
 /// Size of the send buffer: one TLS record and one system call carry many small frames.
 const BUFFER_BYTES: usize = 256 << 10;
+/// Longest stop of a grower while CRIU starts. A guest's agent may have to visit it in that time.
+const START_BRAKE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Runs CRIU on the process.
 pub trait Dumper {
@@ -193,18 +196,27 @@ pub fn send(
         return Ok(None);
     };
     let outlet = OutletOptions { limit_bytes_per_s: pages.limit_bytes_per_s, ..OutletOptions::default() };
-    let source = Source::start(&with_orphans(pid)?, tracking_options(&pages), far.0.clone())?;
+    let pids = with_orphans(pid)?;
+    // Otherwise the CPU is needed for the copy.
+    if pages.haste.urgency() == Urgency::None {
+        EarlierFlags::prepare(&pids);
+    }
+    let source = Source::start(&pids, tracking_options(&pages), far.0.clone())?;
     let mut copying = Copying::new(source, Outlet::new(vec![link], &outlet).context("cannot begin to send pages")?, &pages);
     let mut record = Downtime { dumped: MemoryMode::Patched, ..Downtime::default() };
     copying.precopy(pid, &pages, &breaker, &mut record)?;
     drop(breaker);
+    let mut brake = Some(copying.brake(START_BRAKE_LIMIT));
     let inputs = DumpInputs::make(&dir, &pages.precopy)?;
     std::thread::scope(|scope| {
         let state = State::Copying(copying);
         let (trusted, flags, live_state) = Default::default();
         let mut stages =
             Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, far, record, trusted, flags, live_state };
-        dump(dumper, (pid, &dir), &inputs.options(options()), |stage| stages.at(stage, scope, check, announce))?;
+        dump(dumper, (pid, &dir), &inputs.options(options()), |stage| {
+            drop(brake.take());
+            stages.at(stage, scope, check, announce)
+        })?;
         stages.source().map(Some)
     })
 }
@@ -234,7 +246,7 @@ fn send_images(
     dump(dumper, (pid, dir), &options(), |stage| match stage {
         DumpStage::Ready => {
             check.beforehand()?;
-            live_state = inspect_running(&with_orphans(pid)?, attributes)?;
+            live_state = inspect_running(&with_orphans(pid)?, attributes, || ())?;
             Ok(())
         }
         DumpStage::Quiet => check.before().map(|()| attributes.refuse_changes()),
@@ -395,7 +407,7 @@ impl<'scope> Stages<'scope, '_> {
     /// The last round before the freeze. CRIU has been started and has not touched the process.
     fn last_round(&mut self, mut copying: Copying) -> Result<Copying> {
         let pids = with_orphans(self.pid)?;
-        self.live_state = inspect_running(&pids, self.attributes)?;
+        self.live_state = inspect_running(&pids, self.attributes, || copying.brake(Duration::MAX))?;
         copying.source.follow(&pids)?;
         copying.last_round(&mut self.record)?;
         (self.trusted, self.flags) = self.inputs.complete(&copying.source)?;
