@@ -51,10 +51,25 @@ fn lab_a_process_goes_only_where_the_cpu_has_what_it_may_use() {
 #[test]
 fn lab_a_job_that_is_executed_on_a_better_cpu_can_come_home() {
     let Some((bed, _)) = bursts::boot("placedcpu", 2, &[&format!("node1:node.cpu_without=[\"{FLAG}\"]")]) else { return };
-    let source = "#include <time.h>\nint main(void) { while (__builtin_cpu_supports(\"sse2\") && clock() < CLOCKS_PER_SEC / 2); }";
+    // It fails if it finds SSE 4.2 while it has more seccomp filters than at home.
+    let source = r#"#include <cpuid.h>
+        #include <stdio.h>
+        #include <stdlib.h>
+        #include <time.h>
+        int filters(void) {
+            char line[999];
+            int count = 0;
+            for (FILE *status = fopen("/proc/self/status", "r"); fgets(line, sizeof line, status);) sscanf(line, "Seccomp_filters: %d", &count);
+            return count;
+        }
+        int main(int count, char **words) {
+            unsigned a, b, c, d, at_home = atoi(words[2]);
+            if (fopen(words[1], "r")) return 0;
+            if (filters() > at_home && __get_cpuid(1, &a, &b, &c, &d) && c & bit_SSE4_2 && filters() > at_home) return 1;
+            while (clock() < CLOCKS_PER_SEC / 2);
+        }"#;
     let (asker, stop) = (bed.compile("asker", source, &[]), bed.file("stop"));
-    let script =
-        r#"seq 9999 | xargs -P 6 -I@ sh -c '[ -e "$1" ] && exit 255; "$0" || echo failed' "$1" "$2" 2>/dev/null | grep -c . | grep -qx 0"#;
+    let script = r#"until [ -e "$2" ]; do seq 12; sleep 0.5; done | xargs -n 1 -P 6 "$1" "$2" $(awk '/^Seccomp_filters/ { print $2 }' /proc/self/status)"#;
     let mut burst = bed.start(bed.script("placedcpu", script, &[&asker, &stop]));
     bursts::await_executed(&bed, 3, "asker");
     // A job may end before its move.
@@ -106,4 +121,14 @@ fn lab_code_that_is_loaded_on_a_newer_cpu_can_come_home() {
 #[test]
 fn lab_code_that_can_have_no_breakpoints_runs_at_home() {
     run("recalled", "node1");
+}
+
+#[test]
+fn lab_code_that_is_not_executable_loses_its_breakpoints_too() {
+    run("protected", "node1");
+}
+
+#[test]
+fn lab_a_process_with_its_own_filter_gets_no_breakpoints() {
+    run("filtered", "node1");
 }

@@ -114,3 +114,29 @@ recalled() {
     touch go
     wait $pid
 }
+
+# The code is not executable at the recall, which its second mprotect(2) causes.
+protected() {
+    gcc -O -shared -fPIC -o asker.so asker.c
+    guest "page = ctypes.c_void_p(ctypes.cast(ask, ctypes.c_void_p).value & -4096)
+away = ask()
+assert [libc.mprotect(page, 4096, access) for access in (3, 5)] == [0, 0]
+assert (away, ask()) == (0, 1)" "import ctypes; libc, ask = ctypes.CDLL(None), ctypes.CDLL('./asker.so').has_avx2"
+    wait $pid
+}
+
+# Its filter kills it for any 32-bit call. libstdc++ asks the CPU for each source of random numbers.
+filtered() {
+    gcc -O -shared -fPIC -o asker.so asker.c
+    guest "draw(), os.mkdir('drawn'), step('load')
+assert ctypes.CDLL('./asker.so').has_avx2() == 1" "import ctypes, struct
+libc, name = ctypes.CDLL(None), ctypes.create_string_buffer(b'default')
+open_device = ctypes.CDLL('libstdc++.so.6')._ZNSt13random_device7_M_initERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE
+draw = lambda: open_device(ctypes.create_string_buffer(8192), struct.pack('PN16x', ctypes.addressof(name), 7))
+rules = struct.pack('HBBI' * 4, 0x20, 0, 0, 4, 0x15, 1, 0, 0xc000003e, 6, 0, 0, 1 << 31, 6, 0, 0, 0x7fff0000)
+assert libc.prctl(38, 1, 0, 0, 0) == libc.prctl(22, 2, struct.pack('HP', 4, ctypes.cast(rules, ctypes.c_void_p).value)) == 0"
+    creates drawn
+    runs_on $pid node2
+    touch load
+    wait $pid
+}

@@ -26,6 +26,7 @@ use crate::waits::{Call, ERESTARTNOHAND, has_ended_wait};
 
 /// Size of the code, which can occupy the end of the last page of a program's own code.
 pub const CODE_BYTES: usize = code::BYTES;
+pub use place::OWN_PAGE;
 /// Length of the instruction onto which the kernel steps back to restart a call.
 const STEP_BYTES: u64 = 2;
 /// Time limit for mapping a page.

@@ -217,8 +217,8 @@ impl Group {
         let survey = Survey { state_bytes, ..Survey::of(processes, self.carries_cpu_clocks) };
         // This fills the cache for the check in `store`.
         let _ = self.check_baseline(processes);
-        if self.breakpoints().contains(&true) {
-            breakpoints::examine(processes);
+        if let wanted @ ([true, _] | [_, true]) = self.breakpoints() {
+            breakpoints::examine(processes, wanted[0]);
         }
         let owners = owners::examine(&survey);
         let mut state = self.lock();
@@ -289,10 +289,8 @@ impl Group {
             self.examine(processes);
         }
         self.check_baseline(processes)?;
-        if let [here, there] = self.breakpoints()
-            && (here || there)
-        {
-            breakpoints::store(processes, there, dir)?;
+        if let wanted @ ([true, _] | [_, true]) = self.breakpoints() {
+            breakpoints::store(processes, wanted, dir)?;
         }
         let state = self.lock();
         state.owners.iter().try_for_each(|owner| owner.capture(dir))?;
@@ -357,16 +355,20 @@ impl Group {
         Ok(found)
     }
 
+    /// The first step for restored `processes`: takes their terms, and sets or removes their [`breakpoints`].
+    ///
+    /// # Errors
+    /// They must not run, even at home.
+    pub fn restore_code(&self, processes: &[i32], dir: &Path) -> io::Result<()> {
+        self.set_terms(Terms::load(dir)?);
+        breakpoints::restore(processes, self.breakpoints()[0], dir)
+    }
+
     /// Gives the restored `processes`, which do not run yet, what came with their images.
     ///
     /// # Errors
     /// The file cannot be read, or a patch fails on another node than home. Without a file nothing is to be done.
     pub fn restore(&self, processes: &[i32], dir: &Path) -> io::Result<Restored> {
-        self.set_terms(Terms::load(dir)?);
-        // Even at home, a process must not run with a breakpoint.
-        if let Some(why) = breakpoints::restore(processes, self.breakpoints()[0], dir).pop() {
-            return Err(io::Error::other(why));
-        }
         let mut restored = Restored { refused: owners::apply(processes, dir), ..Restored::default() };
         if let Some(why) = restored.refused.first().filter(|_| !self.is_home) {
             return Err(io::Error::other(format!("{why}; `moving.cpu_clocks = false` moves processes without patches")));

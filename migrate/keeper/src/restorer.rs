@@ -57,8 +57,9 @@ impl Restorer<'_> {
             if let Some(uid) = self.user {
                 self.expect_access(uid, &images.paths()?)?;
             }
-            let restored =
-                Group::at_home(Cpus::of(0)?).restore(&self.saved.processes, self.dir).context("cannot read the saved attributes")?;
+            let attributes = Group::at_home(Cpus::of(0)?);
+            attributes.restore_code(&self.saved.processes, self.dir)?;
+            let restored = attributes.restore(&self.saved.processes, self.dir).context("cannot read the saved attributes")?;
             commit()?;
             Ok(restored)
         };

@@ -12,7 +12,7 @@ use crate::tracee::{Failure, Injector};
 
 const PAGE_BYTES: u64 = 4096;
 /// Address of the page; linkers put programs above it.
-const OWN_PAGE: u64 = 0x1f_f000;
+pub const OWN_PAGE: u64 = 0x1f_f000;
 /// The code always ends with a page.
 const OFFSET: u64 = PAGE_BYTES - BYTES as u64;
 

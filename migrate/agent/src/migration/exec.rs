@@ -38,7 +38,10 @@ impl Stopped {
         File::from(permit).write_all(&[0])?;
         loop {
             match wait(child.pid, true)? {
-                Some((_, Stop::Event { event: libc::PTRACE_EVENT_EXEC, .. })) => return exec.verify(child.pid).map(|()| child),
+                Some((_, Stop::Event { event: libc::PTRACE_EVENT_EXEC, .. })) => {
+                    exec.verify(child.pid)?;
+                    return program::set_breakpoints(child.pid, setup.images_dir.as_ref()).map(|()| child);
+                }
                 Some((_, Stop::Ended(_))) | None => break,
                 Some((_, Stop::Signal(signal))) => bail!("the new process got signal {signal} before its program had started"),
                 Some(_) => resume(child.pid, 0)?,

@@ -15,6 +15,8 @@ use crate::home_memory::HomeMemory;
 
 /// In the image directory: the program. CRIU restores a polled io_uring only if this exists (patch 0051).
 const FILE: &str = "guest-filter";
+/// In the image directory, empty: that program stops [breakpoints](super::cpuid).
+const BREAKPOINTS: &str = "guest-breakpoints";
 /// `BPF_MAXINSNS` instructions.
 const MAX_BYTES: usize = 4096 * 8;
 
@@ -67,9 +69,11 @@ fn shared_descriptors(shared: &[(u16, i32)], placed: &[Placed]) -> Vec<i32> {
 
 /// Adds the filter to the complete images.
 pub(super) fn add_to_images(setup: &Setup, needs: Needs<'_>) -> Result<()> {
-    let (program, dir) = (compose(setup, needs), Path::new(&setup.images_dir));
+    let (has_breakpoints, dir) = (needs.has_breakpoints, Path::new(&setup.images_dir));
+    let program = compose(setup, needs);
     ensure!(program.len() <= MAX_BYTES, "the process has too many semaphores for a seccomp filter");
-    std::fs::write(dir.join(FILE), &program).context("cannot write to the image directory")?;
+    let mark = || if has_breakpoints { std::fs::write(dir.join(BREAKPOINTS), []) } else { Ok(()) };
+    std::fs::write(dir.join(FILE), &program).and_then(|()| mark()).context("cannot write to the image directory")?;
     ensure!(
         Exec::is_in(dir) || supervised::add_filter(dir, &program)?,
         "the seccomp filter of the process forbids pause(2), in which a guest waits for its next move"
@@ -81,4 +85,9 @@ pub(super) fn add_to_images(setup: &Setup, needs: Needs<'_>) -> Result<()> {
 pub(crate) fn install(images_dir: &Path) -> Result<()> {
     let program = std::fs::read(images_dir.join(FILE)).context("the guest has no supervisor of system calls")?;
     mosix_sys::sys::install_seccomp_filter(&program).context("cannot install the guest's seccomp filter")
+}
+
+/// For the tracer of that job, when it has executed the program.
+pub(crate) fn set_breakpoints(pid: i32, images_dir: &Path) -> Result<()> {
+    if images_dir.join(BREAKPOINTS).exists() { Ok(mosix_attributes::cpu::breakpoints::set_in_program(pid)?) } else { Ok(()) }
 }

@@ -6,12 +6,15 @@
 //! The breakpoints stay in the images. The source [`store`]s the sites, and the destination puts there what it needs.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use mosix_sys::procfs::{self, MapEntry, innermost_pid};
-use mosix_sys::{guest_tracer, seccomp, sys};
+use mosix_sys::{guest_tracer, partial, seccomp, sys};
+use object::elf::ELFMAG;
 use serde::{Deserialize, Serialize};
 
 use super::code::{Cache, Code};
@@ -23,30 +26,48 @@ static KNOWN: Cache<Sites> = Cache::new();
 /// The first bytes of the anonymous code that [patches](crate::patch) map.
 const OURS: [u8; 6] = *b"mosix ";
 
-/// The sites of each mapped file, by the address of its code.
 #[derive(Debug, Serialize, Deserialize)]
-struct Carried(BTreeMap<u64, Sites>);
+struct Carried {
+    /// The sites of each mapped file, by the address of the mapping.
+    files: BTreeMap<u64, Sites>,
+    /// CRIU installs the process's own seccomp filter only after [`restore`].
+    has_filter: bool,
+}
 
 impl SideFile for Carried {
     const NAME: &str = "cpuid-sites";
     const SUBJECT: &str = "the CPUID instructions";
 }
 
-/// A private mapping of a file's code.
+/// A private mapping of a file.
 struct Mapping {
     code: Code,
     addresses: Range<u64>,
     offset: u64,
+    is_executable: bool,
 }
 
 impl Mapping {
     /// glibc's libraries choose by what its loader has found.
     fn all(pid: i32) -> io::Result<Vec<Self>> {
         let maps = procfs::text(pid, "maps")?;
-        let mapping =
-            |entry: MapEntry<'_>| Some(Self { code: Code::of(pid, &entry), addresses: entry.addresses()?, offset: entry.offset()? });
-        let all = procfs::maps(&maps).filter(|entry| entry.is_executable() && is_private_file(entry)).filter_map(mapping);
+        let mapping = |entry: MapEntry<'_>| {
+            let is_executable = entry.is_executable();
+            Some(Self { code: Code::of(pid, &entry), addresses: entry.addresses()?, offset: entry.offset()?, is_executable })
+        };
+        let all = procfs::maps(&maps).filter(is_private_file).filter_map(mapping);
         Ok(all.filter(|mapping| mapping.code.is_loader() || !mapping.code.is_glibc()).collect())
+    }
+
+    /// Code that has breakpoints may have lost `PROT_EXEC` for a while, so then any part of a program or library counts.
+    fn relevant(pid: i32, has_breakpoints: bool) -> io::Result<Vec<Self>> {
+        static IS_ELF: Cache<bool> = Cache::new();
+        let read = |file: &File| {
+            let mut magic = [0; ELFMAG.len()];
+            file.read_at(&mut magic, 0).map(|_| magic == ELFMAG)
+        };
+        let is_relevant = |it: &Self| it.is_executable || has_breakpoints && IS_ELF.get(&it.code, read).unwrap_or(true);
+        Ok(Self::all(pid)?.into_iter().filter(is_relevant).collect())
     }
 
     /// There are none in a device, or in a mapping that has gone meanwhile.
@@ -93,14 +114,15 @@ fn replace(pid: i32, addresses: &[u64], old: [u8; 2], new: [u8; 2]) -> io::Resul
     memory.write_pieces(&pieces)
 }
 
-fn set_in(pid: i32, mappings: impl IntoIterator<Item = Mapping>) -> io::Result<()> {
-    let (can_stop, mut addresses) = (can_stop(pid), Vec::new());
-    for mapping in mappings {
+/// Sets as many as it can even after an obstacle, in case the recall fails.
+fn set_in(pid: i32, can_stop: bool, mappings: impl IntoIterator<Item = Mapping>) -> io::Result<()> {
+    let (mut addresses, mut obstacle) = (Vec::new(), None);
+    for mapping in mappings.into_iter().filter(|mapping| mapping.is_executable) {
         let sites = mapping.sites()?;
-        mapping.obstacle(&sites, can_stop).map_or(Ok(()), Err)?;
+        obstacle = obstacle.or_else(|| mapping.obstacle(&sites, can_stop));
         addresses.extend(mapping.addresses_of(&sites).filter(|_| can_stop));
     }
-    replace(pid, &addresses, CPUID, BREAKPOINT)
+    replace(pid, &addresses, CPUID, BREAKPOINT).and(obstacle.map_or(Ok(()), Err))
 }
 
 /// Sets them in a program that has not run.
@@ -108,7 +130,7 @@ fn set_in(pid: i32, mappings: impl IntoIterator<Item = Mapping>) -> io::Result<(
 /// # Errors
 /// The program must not run on this node.
 pub fn set_in_program(pid: i32) -> io::Result<()> {
-    set_in(pid, Mapping::all(pid)?)
+    set_in(pid, can_stop(pid), Mapping::all(pid)?)
 }
 
 /// Sets them in the code that a process has just mapped at `address`.
@@ -116,7 +138,7 @@ pub fn set_in_program(pid: i32) -> io::Result<()> {
 /// # Errors
 /// The code must not run on this node.
 pub fn set_in_mapping(pid: i32, address: u64) -> io::Result<()> {
-    set_in(pid, Mapping::all(pid)?.into_iter().filter(|mapping| mapping.addresses.contains(&address)))
+    set_in(pid, can_stop(pid), Mapping::all(pid)?.into_iter().filter(|mapping| mapping.addresses.contains(&address)))
 }
 
 /// Whether a process has executable memory for code that it generates. Such code gets no breakpoints.
@@ -125,43 +147,47 @@ pub fn has_generated_code(pid: i32) -> bool {
     let maps = procfs::text(pid, "maps").unwrap_or_default();
     let is_ours = |addresses: Range<u64>| {
         let mut header = [0; OURS.len()];
-        sys::read_memory(pid, addresses.start, &mut header).is_ok() && header == OURS
+        addresses.start == partial::OWN_PAGE || sys::read_memory(pid, addresses.start, &mut header).is_ok() && header == OURS
     };
     let mut others = procfs::maps(&maps).filter(|entry| entry.is_executable() && !is_private_file(entry));
     others.any(|entry| !["[vdso]", "[vsyscall]", "[uprobes]"].contains(&entry.name) && !entry.addresses().is_some_and(is_ours))
 }
 
 /// Searches the files of running processes, so that [`store`] need not.
-pub(crate) fn examine(processes: &[i32]) {
-    processes.iter().flat_map(|pid| Mapping::all(*pid).unwrap_or_default()).for_each(|mapping| drop(mapping.sites()));
+pub(crate) fn examine(processes: &[i32], are_present: bool) {
+    processes.iter().flat_map(|pid| Mapping::relevant(*pid, are_present).unwrap_or_default()).for_each(|mapping| drop(mapping.sites()));
 }
 
-/// Records the sites of stopped processes that have breakpoints, or will get them if `are_wanted`.
-pub(crate) fn store(processes: &[i32], are_wanted: bool, dir: &Path) -> io::Result<()> {
+/// Records the sites of stopped processes that have breakpoints, or will get them.
+pub(crate) fn store(processes: &[i32], [are_present, are_wanted]: [bool; 2], dir: &Path) -> io::Result<()> {
     let mut all = BTreeMap::new();
     for (pid, number) in processes.iter().filter_map(|pid| Some((*pid, innermost_pid(*pid)?))) {
-        let (can_stop, mut files) = (seccomp::own_filters(pid) == 0, BTreeMap::new());
-        for mapping in Mapping::all(pid)? {
+        let (has_filter, mut files) = (seccomp::own_filters(pid) > 0, BTreeMap::new());
+        for mapping in Mapping::relevant(pid, are_present)? {
             let sites = mapping.sites()?;
-            mapping.obstacle(&sites, can_stop).filter(|_| are_wanted).map_or(Ok(()), Err)?;
+            mapping.obstacle(&sites, !has_filter).filter(|_| are_wanted && mapping.is_executable).map_or(Ok(()), Err)?;
             files.insert(mapping.addresses.start, sites);
         }
-        all.insert(number, Carried(files));
+        all.insert(number, Carried { files, has_filter });
     }
     Carried::store(&all, dir)
 }
 
-/// Gives restored processes their breakpoints if those `are_wanted`, and otherwise their own instructions. Returns the failures.
-pub(crate) fn restore(processes: &[i32], are_wanted: bool, dir: &Path) -> Vec<String> {
-    Carried::apply(processes, dir, |pid, Carried(files)| {
+/// Gives restored processes their breakpoints if those `are_wanted`, and otherwise their own instructions.
+pub(crate) fn restore(processes: &[i32], are_wanted: bool, dir: &Path) -> io::Result<()> {
+    let mut failures = Carried::apply(processes, dir, |pid, Carried { files, has_filter }| {
         let mappings = Mapping::all(pid)?;
-        let known = mappings.iter().filter_map(|mapping| Some((mapping, files.get(&mapping.addresses.start)?)));
+        // The kernel may have merged mappings.
+        let find = |it: &Mapping| files.range(it.addresses.clone()).next().map(|(_, sites)| sites);
+        let known = mappings.iter().filter_map(|mapping| Some((mapping, find(mapping)?)));
         if !are_wanted {
-            return replace(pid, &known.flat_map(|(mapping, sites)| mapping.addresses_of(sites)).collect::<Vec<_>>(), BREAKPOINT, CPUID);
+            let addresses: Vec<u64> = known.flat_map(|(mapping, sites)| mapping.addresses_of(sites)).collect();
+            return replace(pid, &addresses, BREAKPOINT, CPUID);
         }
         known.for_each(|(mapping, sites)| KNOWN.put(&mapping.code, sites.clone()));
-        set_in(pid, mappings)
-    })
+        set_in(pid, !has_filter && guest_tracer::is_beside(pid), mappings)
+    });
+    failures.pop().map_or(Ok(()), |why| Err(io::Error::other(why)))
 }
 
 /// Whether this kernel stops a breakpoint. One without `ia32_emulation` raises `SIGSEGV` instead.

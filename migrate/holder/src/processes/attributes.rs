@@ -21,9 +21,9 @@ impl OwnAttributes {
         let (attributes, pids) = (group.attributes.clone(), group.freezer.members());
         let restored = spawn_blocking(move || {
             attributes.yield_memory(&pids);
-            attributes.restore(&pids, &dir)
+            attributes.restore_code(&pids, &dir).map(|()| attributes.restore(&pids, &dir))
         });
-        match restored.await? {
+        match restored.await?? {
             Err(error) if group.is_at_home() => {
                 tracing::warn!(group = group.id(), "the attributes of a guest are lost: {error}");
                 Ok(Self::default())

@@ -44,6 +44,7 @@ struct Handoff {
 
 impl Hooks for Handoff {
     fn point_of_no_return(&mut self) -> Result<()> {
+        self.attributes.restore_code(&self.pids, self.images.path())?;
         for (_, refill) in &mut self.refills {
             ensure!(refill.put_back()?, MoveError::transient("its unread input does not fit back into its pipe"));
         }
