@@ -126,6 +126,13 @@ pub fn traces(tid: i32) -> bool {
     procfs::status(tid).is_ok_and(|status| is_one(status.tracer))
 }
 
+/// The CPU time of the tracer of this thread's guest. `None`: that does not trace it now.
+#[must_use]
+pub fn cpu_time(tid: i32) -> Option<Duration> {
+    let tracer = Some(procfs::status(tid).ok()?.tracer).filter(|tracer| is_one(*tracer))?;
+    procfs::leader_text(tracer, "schedstat").ok()?.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+}
+
 /// Whether the tracer of a guest waits for threads to stop. A file server should then end the calls in which they wait.
 #[must_use]
 pub fn is_stopping(tracer: i32) -> bool {

@@ -167,8 +167,8 @@ impl Migrator for Shims {
         self.tell_shim_of(group, order)
     }
 
-    fn report(&self, group: u64, GuestFigures { work_s, rss_bytes, lag_s }: GuestFigures) {
-        self.tell_shim_of(group, ToShim::Figures { group, work_s, rss_bytes, lag_s });
+    fn report(&self, group: u64, GuestFigures { work_s, traced_s, rss_bytes, lag_s }: GuestFigures) {
+        self.tell_shim_of(group, ToShim::Figures { group, work_s, traced_s, rss_bytes, lag_s });
     }
 
     fn hurry(&self, urgency: Urgency) {

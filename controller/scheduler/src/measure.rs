@@ -395,7 +395,9 @@ pub(crate) fn work_of_guests(scheduler: &Scheduler) -> BTreeMap<u32, f64> {
 pub(crate) fn figures_of(scheduler: &Scheduler, guest: &Guest, work: &BTreeMap<u32, f64>, first: &ProcessSample) -> GuestFigures {
     let work_s = work.get(&first.ppid).copied().unwrap_or_default();
     let lag_s = scheduler.measured.fairness.borrow().lag_s(first.pid);
-    GuestFigures { work_s: guest.work_before_s + work_s, rss_bytes: first.rss_bytes, lag_s }
+    let traced_s =
+        mosix_sys::guest_tracer::cpu_time(first.pid.cast_signed()).map(|time| time.as_secs_f64() * scheduler.measured.speed.get().value);
+    GuestFigures { work_s: guest.work_before_s + work_s, traced_s, rss_bytes: first.rss_bytes, lag_s }
 }
 
 #[cfg(test)]

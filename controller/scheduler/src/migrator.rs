@@ -68,6 +68,8 @@ pub struct Migration {
 /// Measurements of a guest.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct GuestFigures {
+    /// Work of its tracer on this node, if that is known.
+    pub traced_s: Option<f64>,
     /// Work since its start, in seconds of a reference CPU.
     pub work_s: f64,
     /// Resident memory.

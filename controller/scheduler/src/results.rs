@@ -6,6 +6,8 @@
 //!
 //! `mosix-shim` counts the calls to home. Without such calls, less work may just mean that the process has less to do, or that others use more of the CPU than
 //! nodes report; then only a large loss counts: in the first seconds, or on a crowded node, where guests yield to the owner's programs.
+//!
+//! A call that a guest's tracer stops costs the guest about as much CPU time as the tracer. That part of its work is no progress.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -31,8 +33,12 @@ const LARGE_LOSS_RATIO: f64 = 2.0;
 const EXACT_REPORTS: u32 = 3;
 /// The measurement restarts after this many reports.
 const MAX_REPORTS: u32 = 6;
-/// A process counts as waiting for home if round trips take this fraction of the time.
+/// A process counts as waiting if round trips take this fraction of the time, or stops this fraction of its work.
 const WAIT_RATIO: f64 = 0.1;
+/// Stops that take this part of its work are named as the cause.
+const MOSTLY_STOPPED: f64 = 0.5;
+/// The estimate of that part is too rough to be higher.
+const MAX_STOPPED: f64 = 0.9;
 /// This many calls per second explain a large, immediate loss, however short the usual round trip is.
 const FREQUENT_CALLS_PER_S: f64 = 10.0;
 /// CPU time that a process spends in a call that is answered by FUSE. It is measured as work, but is no progress.
@@ -85,6 +91,7 @@ pub(crate) struct Trial {
 struct Baseline {
     at: Instant,
     work_s: f64,
+    traced_s: f64,
     calls: u64,
     last: (f64, u64),
     reports: u32,
@@ -95,6 +102,8 @@ struct Baseline {
 pub(crate) struct Evaluation {
     judgement: Judgement,
     waits: bool,
+    /// The part of its work that its tracer's stops take.
+    stopped_share: f64,
     /// Calls to home per second.
     calls_per_s: f64,
     /// The file or channel with the most calls.
@@ -113,7 +122,13 @@ impl Evaluation {
             Some(_) => ", mostly for a pipe or socket".to_owned(),
             None => String::new(),
         };
-        if self.calls_per_s < 1.0 { String::new() } else { format!("it makes {:.0} calls per second to its home{about}", self.calls_per_s) }
+        match self.calls_per_s {
+            _ if self.stopped_share >= MOSTLY_STOPPED => {
+                "it mostly makes calls that are slower away, such as open, stat and fork".to_owned()
+            }
+            ..1.0 => String::new(),
+            calls_per_s => format!("it makes {calls_per_s:.0} calls per second to its home{about}"),
+        }
     }
 
     fn in_words(&self, there: &str) -> String {
@@ -225,7 +240,7 @@ impl Trial {
             return false;
         }
         let reported = (process.work_s, process.calls);
-        let begin = Baseline { at: now, work_s: reported.0, calls: reported.1, last: reported, reports: 0 };
+        let begin = Baseline { at: now, work_s: reported.0, traced_s: process.traced_s, calls: reported.1, last: reported, reports: 0 };
         let is_starting = self.loading.on_report(process, now)
             || self.is_placed && process.calls < START_UP_CALLS && process.since.elapsed() < TRIAL_PERIOD;
         if is_starting && (process.since.elapsed() < TRIAL_PERIOD || self.has_just_started_up(now)) {
@@ -242,16 +257,18 @@ impl Trial {
         let passed_s = now.saturating_duration_since(baseline.at).as_secs_f64();
         let calls = reported.1.saturating_sub(baseline.calls);
         let away = (reported.0 - baseline.work_s) / passed_s;
+        let stops = ((process.traced_s - baseline.traced_s) / passed_s).max(0.0);
         (baseline.last, baseline.reports) = (reported, baseline.reports + 1);
         let reports = baseline.reports;
         if reports >= MAX_REPORTS || away < 0.0 {
             self.baseline = Some(begin);
         }
         let calls_per_s = calls as f64 / passed_s;
-        let progress = (away - calls_per_s * CALL_WORK_S).max(0.0);
+        let stopped_share = if away > 0.0 { (stops / away).min(MAX_STOPPED) } else { 0.0 };
+        let progress = (away * (1.0 - stopped_share) - calls_per_s * CALL_WORK_S).max(0.0);
         let Some(judgement) = judge(&self.before, &home, &there, progress).filter(|_| passed_s > 0.0 && away >= 0.0) else { return false };
-        let waits = calls_per_s * trip_s >= WAIT_RATIO;
-        self.evaluation = Some(Evaluation { judgement, waits, calls_per_s, busiest: process.busiest.clone() });
+        let waits = calls_per_s * trip_s >= WAIT_RATIO || stopped_share >= WAIT_RATIO && stops >= WAIT_RATIO * self.before.work_per_s;
+        self.evaluation = Some(Evaluation { judgement, waits, stopped_share, calls_per_s, busiest: process.busiest.clone() });
         let (is_exact, is_large) = (reports >= EXACT_REPORTS, judgement.at_home > LARGE_LOSS_RATIO * judgement.away);
         let is_awake = judgement.away > SLEEP_RATIO * judgement.at_home;
         let is_explained = process.since.elapsed() < TRIAL_PERIOD || self.has_just_started_up(now) || there.committed > there.cpus;
@@ -407,6 +424,23 @@ mod tests {
         assert_eq!(recalled_after(0.25, 700, 2, 1), Some(4), "a small difference must be exact");
         assert_eq!(recalled_after(0.25, 700, 5, 1), None, "home is busy");
         assert_eq!(recalled_after(0.25, 18_000, 5, 1), Some(2), "most of its work is the calls themselves");
+    }
+
+    #[test]
+    fn work_in_the_stops_of_a_tracer_is_no_progress() {
+        let recalled_after = |work_s: f64, traced_s: f64| {
+            let (mut trial, start, first) = (trial(), Instant::now(), process(0.0, 0, 60));
+            (0..20_u32).find(|report| {
+                let reported = Process { work_s: work_s * f64::from(*report), traced_s: traced_s * f64::from(*report), ..first.clone() };
+                let (home, there) = (figures(HOME, 2), figures(NodeId(2), 1));
+                trial.on_report(&reported, Conditions { home, there, trip_s: 1e-3, now: start + REPORT_INTERVAL * *report })
+            })
+        };
+        assert_eq!(
+            [(0.55, 0.45), (0.55, 0.0), (0.85, 0.15)].map(|(work_s, traced_s)| recalled_after(work_s, traced_s)),
+            [Some(2), None, None]
+        );
+        assert_eq!(recalled_after(0.01, 0.01), None, "it has less to do");
     }
 
     #[test]

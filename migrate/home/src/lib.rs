@@ -128,6 +128,7 @@ pub struct Info {
     pub(crate) since: Moment,
     pub(crate) born: Instant,
     pub(crate) work_s: f64,
+    pub(crate) traced_s: f64,
     pub(crate) calls: CallSummary,
     pub(crate) rss_bytes: u64,
     /// Fairness account as of the last move, with later updates from the holder.
@@ -192,6 +193,7 @@ impl Deputy {
             is_stub: info.is_stub,
             since: info.since,
             work_s: info.work_s,
+            traced_s: info.traced_s,
             calls: info.calls.total,
             busiest: info.calls.busiest.clone(),
             rss_bytes: info.rss_bytes,
@@ -435,6 +437,7 @@ async fn adopt(home: &Rc<Home>, pid: i32, may_wait: bool) -> Result<mpsc::Sender
         since: Moment::now(),
         born: Instant::now().checked_sub(Duration::from_millis(facts.age_ms)).unwrap_or_else(Instant::now),
         work_s: 0.0,
+        traced_s: 0.0,
         calls: CallSummary::default(),
         rss_bytes: plan.memory_bytes(),
         share: Share::default(),

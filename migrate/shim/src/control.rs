@@ -178,7 +178,9 @@ fn handle_order(host: &Rc<Host>, order: ToShim, commands: &mpsc::UnboundedSender
         ToShim::Evict { group: Some(group), why } => drop(tell_guest(host, group, Event::Evict { why })),
         ToShim::Evict { group: None, why } => evict_all(host, &why),
         // If the guest's task is busy, it gets the next figures instead.
-        ToShim::Figures { group, work_s, rss_bytes, lag_s } => drop(tell_guest(host, group, Event::Figures { work_s, rss_bytes, lag_s })),
+        ToShim::Figures { group, work_s, traced_s, rss_bytes, lag_s } => {
+            tell_guest(host, group, Event::Figures { work_s, traced_s, rss_bytes, lag_s });
+        }
         ToShim::Admitted { id, record } => scheduler.answered(id, Ok(record)),
         ToShim::Refused { id, error, record } => scheduler.answered(id, Err((error, record))),
         ToShim::Hurry { urgency } => host.node.haste.set(urgency),

@@ -81,6 +81,8 @@ pub enum ToShim {
         group: u64,
         /// Work since its start.
         work_s: f64,
+        /// Work of its tracer on this node, if that is known.
+        traced_s: Option<f64>,
         /// Resident memory.
         rss_bytes: u64,
         /// Lag behind its fair share.

@@ -45,6 +45,9 @@ pub struct Process {
     pub since: Moment,
     /// Work since its start: CPU seconds times speed.
     pub work_s: f64,
+    /// Work of its tracer on `node`.
+    #[serde(default)]
+    pub traced_s: f64,
     /// Questions of the group to its home, as of the same time.
     #[serde(default)]
     pub calls: u64,

@@ -267,6 +267,8 @@ pub enum FromHolder {
     Figures {
         /// Total work: CPU seconds times speed.
         work_s: f64,
+        /// Work of its tracer on this node, if that is known.
+        traced_s: Option<f64>,
         /// Resident memory.
         rss_bytes: u64,
         /// Lag behind its fair share.

@@ -79,6 +79,8 @@ pub enum Event {
     Figures {
         /// Total work: CPU seconds times speed.
         work_s: f64,
+        /// Work of its tracer on this node, if that is known.
+        traced_s: Option<f64>,
         /// Resident memory.
         rss_bytes: u64,
         /// Lag behind its fair share, in CPU seconds at speed 1.
@@ -163,9 +165,9 @@ impl GuestTask {
                 links.tell_home(FromHolder::WishPart { key, pid, target, request }).await;
             }
             Event::Evict { why } => links.tell_home(FromHolder::Evict { why }).await,
-            Event::Figures { work_s, rss_bytes, lag_s } => {
+            Event::Figures { work_s, traced_s, rss_bytes, lag_s } => {
                 let (needs, clocks) = (self.group.measure_needs(), Reading::of_guest(self.group.clocks));
-                links.tell_home(FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks }).await;
+                links.tell_home(FromHolder::Figures { work_s, traced_s, rss_bytes, lag_s, needs, clocks }).await;
             }
             Event::OverdueRecall(begins) => links.tell_agent(ToAgent::OverdueRecall(begins)).await,
             Event::RecallFailed => links.tell_agent(ToAgent::Stays).await,

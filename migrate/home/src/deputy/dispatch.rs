@@ -114,9 +114,10 @@ impl DeputyTask {
                 self.wish_split(key, SplitRequest { pid, target: NodeId(target), request, progress: None })
             }
             FromHolder::Evict { why } => self.evict(why).await,
-            FromHolder::Figures { work_s, rss_bytes, lag_s, needs, clocks } => {
+            FromHolder::Figures { work_s, traced_s, rss_bytes, lag_s, needs, clocks } => {
                 let mut info = self.info.borrow_mut();
                 info.work_s = work_s;
+                info.traced_s = traced_s.unwrap_or(info.traced_s);
                 info.calls.total = self.files.calls().total();
                 info.calls.busiest = self.files.calls().busiest(&self.plan.channels);
                 info.rss_bytes = rss_bytes;

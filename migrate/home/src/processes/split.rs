@@ -132,6 +132,7 @@ fn info(old_group: &OldGroup, part: &Part, stamp: MigrationId) -> Info {
         since: Moment::now(),
         born: Instant::now(),
         work_s: 0.0,
+        traced_s: 0.0,
         calls: crate::CallSummary::default(),
         rss_bytes: std::iter::once(&part.root).chain(&part.others).map(|member| member.memory_bytes).sum(),
         share: Share::default(),
