@@ -43,15 +43,15 @@ pub(super) fn maps_code(call: &Held) -> bool {
 /// The JVM executes CPUID in the first code that it generates. So that code is generated at home.
 pub(super) fn as_recall(call: &Held) -> Option<HeldCall> {
     let is_first = makes_executable(call) && !maps_code(call) && !breakpoints::has_generated_code(call.tid);
-    is_first.then(|| recall("generated code, which may find CPU features that home lacks"))
+    is_first.then(|| recall("the first generation of code"))
 }
 
 /// `address` is the result of the call; `None` after execve(2). Returns the recall if the code must not run here.
 pub(super) fn set_breakpoints(tid: i32, address: Option<u64>) -> Option<HeldCall> {
     let result = address.map_or_else(|| breakpoints::set_in_program(tid), |address| breakpoints::set_in_mapping(tid, address));
-    result.err().map(|error| recall(&error.to_string()))
+    result.inspect_err(|error| eprintln!("mosix-agent: {error}")).err().map(|_| recall("the loading of code that can have no breakpoints"))
 }
 
-fn recall(object: &str) -> HeldCall {
-    HeldCall { stay: Stay::IfRepeated, ..HeldCall::new("the loading of code", object, false) }
+fn recall(what: &str) -> HeldCall {
+    HeldCall { stay: Stay::IfRepeated, ..HeldCall::new(&format!("{what} on a CPU with more features"), "", false) }
 }
