@@ -33,10 +33,10 @@ const LARGE_LOSS_RATIO: f64 = 2.0;
 const EXACT_REPORTS: u32 = 3;
 /// The measurement restarts after this many reports.
 const MAX_REPORTS: u32 = 6;
-/// A process counts as waiting if round trips take this fraction of the time, or stops this fraction of its work.
+/// A process counts as waiting if round trips take this fraction of the time, or stops this fraction of its earlier work.
 const WAIT_RATIO: f64 = 0.1;
-/// Stops that take this part of its work are named as the cause.
-const MOSTLY_STOPPED: f64 = 0.5;
+/// Stops count from this part of its work on. A script seems to have up to half, because samples miss much of the work of short commands.
+const MOSTLY_STOPPED: f64 = 0.6;
 /// The estimate of that part is too rough to be higher.
 const MAX_STOPPED: f64 = 0.9;
 /// This many calls per second explain a large, immediate loss, however short the usual round trip is.
@@ -123,9 +123,7 @@ impl Evaluation {
             None => String::new(),
         };
         match self.calls_per_s {
-            _ if self.stopped_share >= MOSTLY_STOPPED => {
-                "it mostly makes calls that are slower away, such as open, stat and fork".to_owned()
-            }
+            _ if self.stopped_share > 0.0 => "it mostly makes calls that are slower away, such as open, stat and fork".to_owned(),
             ..1.0 => String::new(),
             calls_per_s => format!("it makes {calls_per_s:.0} calls per second to its home{about}"),
         }
@@ -264,10 +262,10 @@ impl Trial {
             self.baseline = Some(begin);
         }
         let calls_per_s = calls as f64 / passed_s;
-        let stopped_share = if away > 0.0 { (stops / away).min(MAX_STOPPED) } else { 0.0 };
+        let stopped_share = if away > 0.0 && stops >= MOSTLY_STOPPED * away { (stops / away).min(MAX_STOPPED) } else { 0.0 };
         let progress = (away * (1.0 - stopped_share) - calls_per_s * CALL_WORK_S).max(0.0);
         let Some(judgement) = judge(&self.before, &home, &there, progress).filter(|_| passed_s > 0.0 && away >= 0.0) else { return false };
-        let waits = calls_per_s * trip_s >= WAIT_RATIO || stopped_share >= WAIT_RATIO && stops >= WAIT_RATIO * self.before.work_per_s;
+        let waits = calls_per_s * trip_s >= WAIT_RATIO || stopped_share > 0.0 && stops >= WAIT_RATIO * self.before.work_per_s;
         self.evaluation = Some(Evaluation { judgement, waits, stopped_share, calls_per_s, busiest: process.busiest.clone() });
         let (is_exact, is_large) = (reports >= EXACT_REPORTS, judgement.at_home > LARGE_LOSS_RATIO * judgement.away);
         let is_awake = judgement.away > SLEEP_RATIO * judgement.at_home;
@@ -440,6 +438,7 @@ mod tests {
             [(0.55, 0.45), (0.55, 0.0), (0.85, 0.15)].map(|(work_s, traced_s)| recalled_after(work_s, traced_s)),
             [Some(2), None, None]
         );
+        assert_eq!(recalled_after(0.45, 0.2), None, "a loop of short commands");
         assert_eq!(recalled_after(0.01, 0.01), None, "it has less to do");
     }
 
