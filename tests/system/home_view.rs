@@ -29,6 +29,21 @@ fn unpacked(name: &str) -> PathBuf {
 }
 
 #[test]
+fn lab_a_handler_learns_the_sender_of_a_key_and_of_a_flood() {
+    run(&["senders_in_handlers"]);
+}
+
+#[test]
+fn lab_a_guest_dumps_core_at_home() {
+    run(&["cores"]);
+}
+
+#[test]
+fn lab_a_duplicate_of_a_shared_file_has_its_position() {
+    run(&["duplicated_position"]);
+}
+
+#[test]
 fn lab_another_process_in_proc_needs_home() {
     run(&["other_process"]);
 }

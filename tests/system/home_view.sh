@@ -182,8 +182,13 @@ inexact_state() {
     stays() {
         waiting "$2"
         mosixctl --json explain $pid | grep "$1"
+        [ "$1" = 'is stopped' ] || refused "$1" mosixctl migrate $pid node2
         kill -KILL $(pgrep -P $pid) $pid
     }
+    stays 'seccomp filter' "
+import struct
+code = ctypes.create_string_buffer(struct.pack('HBBI', 6, 0, 0, 0x7fff0000))
+assert libc.prctl(38, 1, 0, 0, 0) == libc.prctl(22, 2, struct.pack('HP', 1, ctypes.addressof(code))) == 0"
     stays 'ulimit -t' 'resource.setrlimit(resource.RLIMIT_CPU, (999, 999))'
     stays 'timer on a CPU clock' 'libc.timer_create(2, None, ctypes.byref(ctypes.c_long()))'
     stays 'is stopped' 'os.fork() or signal.raise_signal(signal.SIGSTOP); os.waitpid(-1, os.WUNTRACED)'
@@ -327,6 +332,66 @@ END
     pid=$!
     creates ready
     move "$(pgrep -o -P $pid python3)" node2
+    touch go
+    wait $pid
+}
+
+# The kernel sends the keys of a terminal. Init sends a flood itself.
+senders_in_handlers() {
+    gcc -o handler -x c - <<'END'
+#include <signal.h>
+#include <stdio.h>
+#include <unistd.h>
+void note(int signal, siginfo_t *info, void *context) { dprintf(9, "%d %d\n", info->si_code, info->si_pid); }
+int main(void) {
+    sigaction(SIGINT, &(struct sigaction){.sa_sigaction = note, .sa_flags = SA_SIGINFO}, 0);
+    for (note(0, &(siginfo_t){0}, 0);;) pause();
+}
+END
+    python_job "
+import pty
+reader, writer = os.pipe()
+child, terminal = pty.fork()
+child or (os.close(reader), os.dup2(writer, 9), os.execl('handler', 'handler'))
+heard = os.fdopen(reader).readline
+heard()" "
+os.write(terminal, b'\3')
+assert (found := heard()) == '128 0\n', found
+for _ in range(1000):
+    os.kill(child, signal.SIGINT)
+    assert (found := heard()) == f'0 {os.getpid()}\n', found
+os.kill(child, signal.SIGKILL), os.wait()"
+    move "$(pgrep -P $pid handler)" node2
+    touch go
+    wait $pid
+}
+
+cores() {
+    # Only the machine's own namespace has a `core_pattern`.
+    [ "$(cat /proc/sys/kernel/core_pattern)" = core ] || { echo 'skipped: kernel.core_pattern is not "core"'; return; }
+    for crash in 'os.abort()' 'ctypes.string_at(8)' 'ctypes.string_at(1 << 62)' 'os.mkdir("waits"), time.sleep(999)'; do
+        python_job "
+import ctypes, resource, threading
+resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))
+if not (child := os.fork()):
+    threading.Thread(target=time.sleep, args=[999]).start(), step('go'), $crash" "
+if 'waits' in '''$crash''': step('waits'), os.kill(child, signal.SIGXCPU)
+assert os.WCOREDUMP(status := os.waitpid(child, 0)[1]), status"
+        move "$(pgrep -P $pid)" node2
+        touch go
+        wait $pid
+        rm core*
+    done
+}
+
+duplicated_position() {
+    python_job "
+log = os.open('log', os.O_WRONLY | os.O_CREAT)
+if not (child := os.fork()):
+    step('written'), os._exit(os.lseek(os.dup2(log, 77), 0, os.SEEK_CUR))" "
+os.write(log, b'home'), os.mkdir('written')
+assert (status := os.waitpid(child, 0)[1]) == 4 << 8, status"
+    move "$(pgrep -P $pid)" node2
     touch go
     wait $pid
 }

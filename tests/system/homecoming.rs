@@ -35,7 +35,9 @@ fn lab_a_process_that_cannot_be_rebuilt_is_a_guest_until_it_can() {
 
 #[test]
 fn lab_an_own_seccomp_filter_survives_a_hop_and_a_rebuild() {
-    run("seccomp");
+    let Some(bed) = Bed::boot_with("seccomp", 3, false, &["moving.cpu_clocks=false"]) else { return };
+    Scenario::start(&bed, "seccomp", SCRIPT, &["seccomp"]).finish();
+    bed.assert_nothing_left();
 }
 
 /// Python runs a handler only when the system call has failed with `EINTR`.

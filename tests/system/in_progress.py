@@ -100,6 +100,15 @@ def terminal_minimum():
     os.close(slave), os.close(master)
 
 
+def socket_timeout():
+    one, other = pair()
+    one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("2q", 999, 0))
+    call = begin(os.read, one.fileno(), 1)
+    yield one.fileno()
+    other.send(b"a")
+    yield call.result() == b"a"
+
+
 def zero_copy():
     one, other = pair()
     call = begin(lambda: (one.send(bytes(BYTES), MSG_ZEROCOPY), one.close()))

@@ -40,6 +40,7 @@ fn lab_a_move_is_refused_while_it_would_damage_a_call() {
         check("sendmmsg", Some(libc::SYS_sendmmsg), "waits in sendmmsg(2)", target);
         check("recvmmsg", Some(libc::SYS_recvmmsg), "waits in recvmmsg(2)", target);
         check("control_buffer", Some(libc::SYS_recvmsg), "waits in recvmsg(2)", target);
+        check("socket_timeout", Some(libc::SYS_read), "whose timeout would begin again", target);
         check("low_water_mark", Some(libc::SYS_read), "waits in read(2)", target);
         check("terminal_minimum", Some(libc::SYS_read), "waits in read(2)", target);
         check("zero_copy", Some(libc::SYS_sendto), "waits in sendto(2)", target);

@@ -4,14 +4,12 @@ use std::io::{Read, Write};
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use nix::sys::signal::Signal;
 
 use crate::bed::{self, Bed, eventually};
 use crate::counter::STATUS;
@@ -124,22 +122,25 @@ fn lab_sleeps_alarms_and_timers_end_as_at_home_in_first_moves_and_rebuilds() {
 }
 
 #[test]
-fn lab_a_limit_on_cpu_time_comes_to_its_end_however_often_one_moves() {
+fn lab_a_process_with_a_limit_on_cpu_time_and_a_periodic_timer_is_saved() {
+    const SCRIPT: &str = r#"limit() {
+        python_job "
+import resource
+resource.setrlimit(resource.RLIMIT_CPU, (100, 100))
+import ctypes
+libc, timer = ctypes.CDLL(None), ctypes.c_long()
+assert libc.timer_create(1, None, ctypes.byref(timer)) == libc.timer_settime(timer, 0, (ctypes.c_long * 4)(999, 0, 999, 0), None) == 0
+while time.process_time() < 2.2: pass" "print(resource.getrlimit(resource.RLIMIT_CPU)[0])"
+        mosixctl checkpoint $pid "$here/saved"
+        kill $pid
+        exits 143 wait $pid
+        touch go
+        mosixctl restore "$here/saved"
+        test "$(cat guest.out)" -le 98
+    }
+"#;
     let Some(bed) = Bed::borrow("ulimit") else { return };
-    bed.throttle();
-    let mut child = bed.start(bed.script("ulimit", "ulimit -t 3; while :; do :; done", &[]));
-    let begun = Instant::now();
-    let mut moves = 0;
-    let status = loop {
-        if let Some(status) = child.wait_for(Some(Duration::from_millis(100))).unwrap() {
-            break status;
-        }
-        assert!(begun.elapsed() < LONG, "it works for ever, after {moves} moves");
-        let target = ["node2", "node3", "node1"][moves % 3];
-        // It may end just then.
-        moves += usize::from(bed.migrate(child.pid(), target).is_ok());
-    };
-    assert!(status.signal() == Some(Signal::SIGKILL as i32) && moves > 1, "{status} after {moves} moves");
+    Scenario::start(&bed, "limit", SCRIPT, &["limit"]).finish();
 }
 
 #[test]

@@ -82,6 +82,8 @@ pub enum Request {
     Catch(i32, Catch),
     /// Lets the call of a suspended thread fail with this `errno`.
     Fail(i32, i32),
+    /// Init is about to send this signal in the name of that PID and user.
+    SendsAs(i32, (i32, u32)),
     /// Whether job control has stopped this process. `/proc` shows that like any other stop under a tracer.
     IsStopped(i32),
     /// Writes each of the pieces to its address in the code of a thread.

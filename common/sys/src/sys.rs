@@ -98,6 +98,11 @@ impl SigInfo {
         SigInfo { pid, uid, ..self }
     }
 
+    /// The same, but PID 0 stands for the kernel.
+    pub fn from_sender(self, pid: i32, uid: u32) -> SigInfo {
+        SigInfo { pid, uid, code: if pid == 0 { libc::SI_KERNEL } else { self.code }, ..self }
+    }
+
     /// As it lies in memory.
     pub fn to_bytes(self) -> [u8; size_of::<SigInfo>()] {
         // SAFETY: all fields are integers, and they fill the structure (asserted below): each byte is set.

@@ -7,6 +7,7 @@ mod call;
 mod dump;
 mod interrupted;
 pub(crate) mod rest;
+mod sockets;
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use libc::user_regs_struct;
 pub use self::call::{Call, TIMED_CALLS, Timeout};
 pub use self::dump::{Change, DumpedWaits};
 pub use self::rest::Library;
+pub use self::sockets::timeout_of_socket;
 use crate::guest_tracer::{self, Connection, Request};
 use crate::partial;
 use crate::sys::{self, Stop};
@@ -51,6 +53,7 @@ const RESTARTED: &[i64] = &[
     libc::SYS_flock,
     libc::SYS_accept,
     libc::SYS_accept4,
+    libc::SYS_connect,
     libc::SYS_recvfrom,
     libc::SYS_recvmsg,
     libc::SYS_recvmmsg,

@@ -237,7 +237,10 @@ mod tests {
         let with_key = "syscall(250, 1, 0); my ($t, $n, $d) = ('user', 'mosix-test', 'x'); syscall(248, $t, $n, $d, 1, -3)";
         assert_eq!(inside(&format!("{as_user}; {with_key}")).keys, ["user mosix-test"]);
         let restricted = "my $a = pack('Q', 1); my $f = syscall(444, $a, 8, 0); syscall(157, 38, 1, 0, 0, 0); syscall(446, $f, 0)";
-        for script in [restricted, &format!("{as_user}; {restricted}")] {
+        // capset(2) is 126.
+        let reduce = "my ($h, $c) = (pack('Li', 0x20080522, 0), pack('L6', 1, 1, 0, 0, 0, 0)); syscall(126, $h, $c)";
+        assert!(!inside(&format!("{reduce}; {restrict}")).landlocked);
+        for script in [restricted, &format!("{as_user}; {restricted}"), &format!("{reduce}; {restricted}")] {
             assert!(inside(script).landlocked, "{script}");
         }
     }

@@ -36,6 +36,9 @@ pub fn obstacle(processes: impl IntoIterator<Item = i32>) -> Option<String> {
 
 fn obstacle_of(pid: i32, libraries: &mut Libraries) -> Option<String> {
     let missing = libraries.plan(pid).and_then(|plan| plan.missing());
+    if crate::cpu_time::is_filtered(pid) {
+        return Some("has a seccomp filter, which may forbid the calls that keep its CPU clocks in a move".into());
+    }
     falling_clocks(pid).or_else(|| missing.map(|what| format!("has a C library in which {what} cannot be patched")))
 }
 

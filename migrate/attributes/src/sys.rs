@@ -121,6 +121,8 @@ pub(crate) fn spawn_true(user: u32, group: u32, users: Option<std::os::fd::Borro
             let (user, group, users, has_failed) = *ids.cast::<(u32, u32, i32, &AtomicBool)>();
             // An unprivileged caller cannot drop its groups, and asks only about its own user.
             libc::syscall(libc::SYS_setgroups, 0, 0);
+            // Root must get no capabilities from the program, or a process with fewer could not look into it.
+            libc::syscall(libc::SYS_prctl, libc::PR_SET_SECUREBITS, libc::SECBIT_NOROOT);
             if libc::syscall(libc::SYS_setgid, group) == 0 && libc::syscall(libc::SYS_setuid, user) == 0 {
                 let enter = || {
                     libc::syscall(libc::SYS_setns, users, libc::CLONE_NEWUSER) == 0

@@ -33,8 +33,16 @@ pub struct Terms {
     pub is_in_container: bool,
     /// A program that [would see its CPU clocks fall](crate::patch::falling_clocks) needs a recall.
     pub keeps_cpu_clocks: bool,
+    /// See [`hands_over_cores`].
+    pub hands_over_cores: bool,
     /// The group uses PyTorch. Its processes may create shared memory and private sockets on the holder, and pass descriptors to each other.
     pub is_training: bool,
+}
+
+/// Whether this node passes core dumps to a program or a socket, whatever `ulimit -c` says.
+#[must_use]
+pub fn hands_over_cores() -> bool {
+    fs::read("/proc/sys/kernel/core_pattern").is_ok_and(|pattern| matches!(pattern.first(), Some(b'|' | b'@')))
 }
 
 /// The options of `devpts` that give a new pseudo-terminal its owner and mode. They are displayed as mount(8) takes them.

@@ -1,7 +1,9 @@
-//! Groups that can move, but might notice it later. Balancing and draining leave them at home; a user may still move them.
+//! Groups that can be dumped, but might notice a move later. Balancing and draining leave them at home. A user may still move them, unless they
+//! have [inexact] state or lack a patch.
 
 use mosix_api::stored::layout::Descriptor;
-use mosix_sys::{procfs, seccomp};
+use mosix_sys::procfs::{self, Stat};
+use mosix_sys::seccomp;
 
 use crate::eligible::{Channel, ChannelKind, Plan};
 use crate::facts::Facts;
@@ -11,8 +13,10 @@ use crate::{batch, inexact, measured};
 #[must_use]
 pub fn hazards(plan: &Plan) -> Vec<String> {
     let filtered = plan.others.iter().find(|member| seccomp::own_filters(member.pid) > 0);
-    let filtered =
-        filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks and device numbers would change", member.pid));
+    let filtered = filtered.map(|member| format!("process {} has a seccomp filter, so its CPU clocks would restart", member.pid));
+    let stopped = plan.others.iter().find(|member| Stat::of_thread(member.pid, member.pid).is_ok_and(|stat| stat.state() == 'T'));
+    let stopped = stopped.map(|member| format!("process {} is stopped, which its parent would be told again after a move", member.pid));
+    let inexact = inexact::reason_to_stay(&plan.members().map(|member| member.pid).collect::<Vec<_>>());
     let has_posix_lock = |end: &Descriptor| procfs::fdinfo(end.pid, end.fd).is_ok_and(|info| info.contains(" POSIX "));
     let of_channels = plan.channels.iter().find_map(|channel| of_channel(channel, &plan.channels, has_posix_lock));
     let may_restore_mode = |end: &Descriptor| {
@@ -21,7 +25,7 @@ pub fn hazards(plan: &Plan) -> Vec<String> {
     };
     let of_streams = plan.channels.iter().find_map(|channel| of_standard_stream(channel, may_restore_mode));
     let of_batch = plan.members().find_map(|member| of_batch_job(member.pid));
-    [of_batch, filtered, of_channels, of_streams, inexact::reason_to_stay(plan)].into_iter().flatten().collect()
+    [of_batch, filtered, of_channels, of_streams, inexact, stopped].into_iter().flatten().collect()
 }
 
 /// A further hazard, which depends on whether the configuration `wants_patches`. This reads the programs, and so may wait for a disk.

@@ -1,6 +1,7 @@
 //! Operations in progress that a move would damage. The process can move when they have ended.
 //!
 //! * A stop ends some blocking calls with a part of their count, and [`mosix_sys::partial`] cannot complete all of them.
+//! * The timeout of a socket or terminal would begin again.
 //! * A relayed Unix connection cannot pass file descriptors.
 //!
 //! The kernel shows a call only while its thread sleeps in it, so a call that begins after the check is missed.
@@ -10,6 +11,7 @@ use std::os::fd::OwnedFd;
 
 use libc::c_int;
 use mosix_sys::partial::current_call;
+use mosix_sys::waits::timeout_of_socket;
 use mosix_sys::{procfs, sys};
 use nix::sys::socket::{SockType, getsockopt, sockopt};
 use nix::sys::termios::{LocalFlags, SpecialCharacterIndices, tcgetattr};
@@ -21,9 +23,12 @@ use crate::facts::{Fd, Group};
 #[must_use]
 pub fn unfinished_call(pids: impl IntoIterator<Item = i32>) -> Option<String> {
     pids.into_iter().find_map(|pid| {
-        let (number, _) = calls_of(pid).find(|(number, arguments)| is_shortened(pid, *number, *arguments))?;
+        let (number, harm) = calls_of(pid).find_map(|(number, arguments)| match () {
+            () if is_shortened(pid, number, arguments) => Some((number, "which a move would end early")),
+            () => has_hidden_timeout(pid, number, arguments[0] as c_int).then_some((number, "whose timeout would begin again in a move")),
+        })?;
         let (pid, call) = (procfs::innermost_pid(pid).unwrap_or(pid), calls::name(number as u32));
-        Some(format!("process {pid} waits in {call}, which a move would end early: try again when the call has returned"))
+        Some(format!("process {pid} waits in {call}, {harm}: try again when the call has returned"))
     })
 }
 
@@ -75,9 +80,15 @@ fn is_shortened(pid: i32, number: i64, [fd, second, third, fourth, ..]: [u64; 6]
         libc::SYS_recvmsg if has(third, libc::MSG_WAITALL) => has_control_buffer(pid, second) && stream_socket(pid, fd).is_some(),
         libc::SYS_recvfrom if has(fourth, libc::MSG_WAITALL) => false,
         libc::SYS_recvmsg | libc::SYS_recvfrom => has_low_water_mark(pid, fd),
-        libc::SYS_read | libc::SYS_readv => has_low_water_mark(pid, fd) || has_minimum(pid, fd),
+        libc::SYS_read | libc::SYS_readv => has_low_water_mark(pid, fd) || terminal_setting(pid, fd, SpecialCharacterIndices::VMIN) > 1,
         _ => false,
     }
+}
+
+fn has_hidden_timeout(pid: i32, number: i64, fd: c_int) -> bool {
+    let is_timed =
+        || terminal_setting(pid, fd, SpecialCharacterIndices::VMIN) == 0 && terminal_setting(pid, fd, SpecialCharacterIndices::VTIME) > 0;
+    timeout_of_socket(pid, number, fd).is_some() || [libc::SYS_read, libc::SYS_readv].contains(&number) && is_timed()
 }
 
 fn has_control_buffer(pid: i32, header: u64) -> bool {
@@ -91,13 +102,11 @@ fn has_low_water_mark(pid: i32, fd: c_int) -> bool {
     stream_socket(pid, fd).is_some_and(|socket| sys::receive_low_water_mark(&socket).is_ok_and(|bytes| bytes > 1))
 }
 
-/// `VMIN` of termios(3).
-fn has_minimum(pid: i32, fd: c_int) -> bool {
+/// `VMIN` or `VTIME` of termios(3); 0 where they do not apply.
+fn terminal_setting(pid: i32, fd: c_int, which: SpecialCharacterIndices) -> u8 {
     let is_terminal = |name: &str| name.starts_with("/dev/tty") || name.starts_with("/dev/pts/") && !name.ends_with("ptmx");
     let modes = duplicate_if(pid, fd, is_terminal).and_then(|terminal| tcgetattr(terminal).ok());
-    modes.is_some_and(|modes| {
-        !modes.local_flags.contains(LocalFlags::ICANON) && modes.control_chars[SpecialCharacterIndices::VMIN as usize] > 1
-    })
+    modes.filter(|modes| !modes.local_flags.contains(LocalFlags::ICANON)).map_or(0, |modes| modes.control_chars[which as usize])
 }
 
 fn stream_socket(pid: i32, fd: c_int) -> Option<OwnedFd> {

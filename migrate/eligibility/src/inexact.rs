@@ -1,23 +1,24 @@
-//! State of a process that a move restores only approximately. Each kind is a [hazard](crate::hazards).
+//! State of a process that a move restores only approximately. No guest can get it, because the calls for it are recalls.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mosix_sys::procfs::{self, Stat, TICKS_PER_S};
 
-use crate::eligible::Plan;
 use crate::facts::may_have_undo_list;
 
-pub(crate) fn reason_to_stay(plan: &Plan) -> Option<String> {
-    let sets = std::fs::read_to_string("/proc/sysvipc/sem").unwrap_or_default();
-    plan.members().map(|member| member.pid).find_map(|pid| {
-        let (stat, text) = (Stat::of_thread(pid, pid).ok()?, |name| procfs::leader_text(pid, name).unwrap_or_default());
-        let uses_semaphores = || Some(was_changed(&sets, procfs::number(&text("status"), "Uid")?, started_s(&stat)?));
+/// Why these processes must not leave their home. They may be stopped.
+#[must_use]
+pub fn reason_to_stay(pids: &[i32]) -> Option<String> {
+    pids.iter().find_map(|&pid| {
+        let text = |name| procfs::leader_text(pid, name).unwrap_or_default();
+        let uses_semaphores = || {
+            let sets = std::fs::read_to_string("/proc/sysvipc/sem").ok()?;
+            Some(was_changed(&sets, procfs::number(&text("status"), "Uid")?, started_s(&Stat::of_thread(pid, pid).ok()?)?))
+        };
         let what = if has_cpu_limit(&text("limits")) {
             "has a limit of CPU time (ulimit -t), which a move would lower for its later children"
         } else if has_cpu_timer(&procfs::text(pid, "timers").unwrap_or_default()) {
             "has a timer on a CPU clock, which could expire late after a move"
-        } else if pid != plan.root.pid && stat.state() == 'T' {
-            "is stopped, which its parent would be told again after a move"
         } else if may_have_undo_list(pid) && uses_semaphores() == Some(true) {
             "may hold a System V semaphore (ipcs -s) with SEM_UNDO, which a move would release"
         } else {

@@ -3,6 +3,7 @@
 //! * [`facts`] reads everything about one process from `/proc`.
 //! * [`eligible`] judges these facts: movable with a plan of what must be pumped, or the reasons in words why it stays.
 //! * [`in_progress`] finds operations that a move would damage now.
+//! * [`inexact`] finds state that a move would change.
 //! * [`judging`] does all this for a process.
 //! * [`container`] says which containers move.
 //! * [`program`] tells programs apart.
@@ -20,7 +21,7 @@ pub mod eligible;
 pub mod facts;
 pub mod hazards;
 pub mod in_progress;
-mod inexact;
+pub mod inexact;
 pub mod io_uring;
 pub mod judging;
 mod measured;

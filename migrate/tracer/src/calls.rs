@@ -69,6 +69,8 @@ pub(crate) struct Calls {
     /// The last timed wait that it has begun.
     wait: Option<Wait>,
     interrupted: Option<Interrupted>,
+    /// When the timeout of its socket has certainly expired. The kernel begins that again after each interruption.
+    socket_deadline: Option<Duration>,
     /// The index and the value of an argument that is replaced until the call returns.
     #[serde(skip)]
     replaced: Option<(usize, u64)>,
@@ -77,7 +79,7 @@ pub(crate) struct Calls {
 impl Calls {
     /// Whether the thread must stop at its next entry to or exit from a call.
     pub(crate) fn needs_stop(&self) -> bool {
-        self.interrupted.is_some() || self.replaced.is_some()
+        self.interrupted.is_some() || self.replaced.is_some() || self.socket_deadline.is_some()
     }
 
     /// The number of the call that the thread is about to make again.
@@ -151,6 +153,10 @@ impl Calls {
         if result == EINTR && !kernel_waits::can_be_repeated(call.number) {
             return Ok(());
         }
+        if result == EINTR && self.has_socket_expired(tid, call)? {
+            let errno = if call.number == libc::SYS_connect { libc::EINPROGRESS } else { libc::EAGAIN };
+            return sys::set_registers(tid, user_regs_struct { rax: (-i64::from(errno)).cast_unsigned(), ..registers });
+        }
         if self.wait.is_none_or(|wait| wait.call != call) {
             self.wait = begin(call, call.whole_timeout(tid).map(|whole| call.remainder(tid).unwrap_or(whole)))?;
         }
@@ -167,8 +173,16 @@ impl Calls {
         Ok(())
     }
 
+    /// Otherwise frequent interruptions would keep a call on a socket from ever timing out.
+    fn has_socket_expired(&mut self, tid: i32, call: Call) -> io::Result<bool> {
+        let (now, timeout) = (now()?, || kernel_waits::timeout_of_socket(tid, call.number, call.arguments[0] as i32));
+        self.socket_deadline = self.socket_deadline.or_else(|| now.checked_add(timeout()?));
+        Ok(self.socket_deadline.take_if(|deadline| *deadline <= now).is_some())
+    }
+
     /// Before a signal handler runs, which ends or restarts the call as the kernel sees fit.
     pub(crate) fn before_handler(&mut self, tid: i32) -> io::Result<()> {
+        self.socket_deadline = None;
         let Some(interrupted) = self.interrupted.take() else { return Ok(()) };
         interrupted.position.apply(tid)?;
         interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))
@@ -177,6 +191,9 @@ impl Calls {
     /// At the entry to or the exit from a call. Returns whether it is an exit.
     pub(crate) fn at_call(&mut self, tid: i32) -> io::Result<bool> {
         let Some(interrupted) = self.interrupted.take() else {
+            if self.socket_deadline.is_some() && sys::registers(tid)?.rax.cast_signed() != EINTR {
+                self.socket_deadline = None;
+            }
             return self.cancel(tid).map(|()| true);
         };
         interrupted.own_mask.map_or(Ok(()), |mask| sys::set_blocked(tid, mask))?;

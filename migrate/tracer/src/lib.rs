@@ -73,12 +73,10 @@ pub enum Answer {
     /// The call does not run, and ends as if a signal had interrupted it.
     Interrupt(Restart),
     /// The call does not run. The thread stands still until [`Tracer::fail`], and makes the call again on another node. After
-    /// [`Event::Returned`] or [`Event::Executed`] it stands still behind the call.
+    /// [`Event::Returned`] or [`Event::Executed`] it stands still behind the call. After [`Event::Signal`] the signal stays pending.
     Suspend,
     /// Another answer may follow. If a hold needs the thread before that, the call is interrupted.
     Later(Restart),
-    /// The signal is delivered with this information.
-    Deliver(SigInfo),
 }
 
 /// When the kernel makes an interrupted call again, instead of letting it fail with `EINTR`.

@@ -107,6 +107,7 @@ impl Requests {
             Request::RepeatWaits(pid) => tracer.repeat_waits(pid)?,
             Request::Catch(tid, catch) => return tracer.catch(tid, catch),
             Request::Fail(tid, errno) => tracer.fail(tid, errno)?,
+            Request::SendsAs(signal, sender) => tracer.name_sender(signal, sender),
             Request::IsStopped(pid) => return Ok(tracer.is_stopped(pid)),
             Request::Write(tid, pieces) => {
                 let memory = File::options().write(true).open(format!("/proc/{tid}/mem"))?;

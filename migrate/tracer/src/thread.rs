@@ -12,6 +12,9 @@ use crate::calls::{Calls, EINTR, is_restart};
 use crate::park::Saved;
 use crate::{Answer, Call, Cpuid, Event, Restart};
 
+/// The signals that an instruction causes before it has an effect, and afterwards.
+const FAULTS: [i32; 4] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE];
+const TRAPS: [i32; 2] = [libc::SIGTRAP, libc::SIGSYS];
 const OPENING_CALLS: [i64; 4] = [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,6 +62,10 @@ pub(crate) struct Thread {
     pub(crate) is_wanted: bool,
     /// See [`Answer::Suspend`].
     pub(crate) is_suspended: bool,
+    /// It is suspended for a signal, and not for a call.
+    pub(crate) awaits_signal: bool,
+    /// Its mask, while that signal is blocked on the way to the next stop.
+    pub(crate) own_mask: Option<u64>,
     /// Its process has a pending `SIGSTOP`, which the main thread is to take before this one runs.
     pub(crate) awaits_leader: bool,
     /// By job control, at its last `PTRACE_EVENT_STOP`.
@@ -81,7 +88,7 @@ impl Thread {
     }
 
     fn needs_interrupt(&self) -> bool {
-        self.is_to_stop() || self.owes_stop || self.ending.is_some() || self.parked.is_some()
+        self.is_to_stop() || self.owes_stop || self.ending.is_some() || self.parked.is_some() || self.own_mask.is_some()
     }
 
     /// Every stop uses up a `PTRACE_INTERRUPT`, so that is renewed. The thread then stops again before its next instruction.
@@ -149,9 +156,9 @@ impl Thread {
         match (question, answer) {
             (Question::Birth, Answer::Continue) => return self.hold_or_resume(tid),
             (Question::Signal(signal), Answer::Continue) => return self.deliver(tid, signal),
-            (Question::Signal(_), Answer::Deliver(info)) => {
-                sys::set_signal_info(tid, info)?;
-                return self.deliver(tid, info.signo);
+            (Question::Signal(signal), Answer::Suspend) => {
+                (self.is_suspended, self.awaits_signal) = (true, true);
+                return self.put_back(tid, signal);
             }
             (_, Answer::Continue) => {}
             (Question::Call(_), Answer::Watch) => self.is_watched = true,
@@ -169,6 +176,23 @@ impl Thread {
             _ => return Err(io::Error::other(format!("{answer:?} is no answer to the {question:?} of thread {tid}"))),
         }
         self.resume(tid, 0)
+    }
+
+    /// The kernel queues a signal again if it has become blocked during the stop. One that an instruction has caused must not be pending as
+    /// such, because the next trap would deliver it whatever the mask, and CRIU uses traps.
+    fn put_back(&mut self, tid: i32, signal: i32) -> io::Result<()> {
+        let mut info = sys::signal_info(tid)?;
+        if FAULTS.contains(&signal) && (1..libc::SI_KERNEL).contains(&info.code) {
+            // The instruction faults again.
+            return self.resume(tid, 0);
+        }
+        if info.code > 0 && (FAULTS.contains(&signal) || TRAPS.contains(&signal)) {
+            info.code = libc::SI_TKILL;
+            sys::set_signal_info(tid, info)?;
+        }
+        let own = *self.own_mask.insert(sys::blocked(tid)?);
+        sys::set_blocked(tid, own | 1 << (signal - 1))?;
+        self.resume(tid, signal)
     }
 
     /// Returns the number of the call.
@@ -194,6 +218,7 @@ impl Thread {
                 if self.state == State::Unborn {
                     return self.ask(Question::Birth, Event::Born);
                 }
+                self.own_mask.take().map_or(Ok(()), |mask| sys::set_blocked(tid, mask))?;
                 self.parked.take().map_or(Ok(()), |saved| saved.put_back(tid))?;
                 if std::mem::take(&mut self.is_new) {
                     self.calls.adopt(tid)?;
@@ -233,8 +258,7 @@ impl Thread {
                 }
                 self.resume(tid, 0)?;
             }
-            Stop::Signal(signal) => return self.ask(Question::Signal(signal), Event::Signal(sys::signal_info(tid)?)),
-            Stop::Event { .. } | Stop::Ended(_) => self.resume(tid, 0)?,
+            Stop::Event { .. } | Stop::Signal(_) | Stop::Ended(_) => self.resume(tid, 0)?,
         }
         Ok(None)
     }

@@ -51,6 +51,8 @@ pub struct Tracer {
     overdue: BTreeSet<i32>,
     /// Processes with threads that wait for the main thread to take a `SIGSTOP`.
     stopping: BTreeSet<i32>,
+    /// By signal: the PID and the user in whose name init has last sent it.
+    senders: BTreeMap<i32, (i32, u32)>,
     cpuid: Option<Cpuid>,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
@@ -127,6 +129,12 @@ impl Tracer {
         if self.has_child(tid) { self.answer(tid, Answer::Continue) } else { self.remove(tid) }
     }
 
+    /// From now on this signal comes from that PID and user whenever PID 1 sends it by kill(2). That holds for handlers, but not for
+    /// sigwaitinfo(2) or signalfd(2), which cause no stop.
+    pub fn name_sender(&mut self, signal: i32, sender: (i32, u32)) {
+        self.senders.insert(signal, sender);
+    }
+
     /// Whether job control has stopped this thread.
     pub fn is_stopped(&self, tid: i32) -> bool {
         self.stopping.contains(&tid) || self.threads.get(&tid).is_some_and(|thread| thread.is_group_stopped)
@@ -167,10 +175,15 @@ impl Tracer {
         self.update(tid, |thread| thread.ending = Some(Ending::Caught(catch))).map(|()| true)
     }
 
-    /// Lets the call of a suspended thread fail with `errno`. Any other thread is left alone.
+    /// Lets the call of a suspended thread fail with `errno`, or lets it take the signal for which it was suspended. Any other thread is left alone.
     pub fn fail(&mut self, tid: i32, errno: i32) -> io::Result<()> {
-        let is_suspended = |thread: &Thread| thread.is_suspended || thread.ending == Some(Ending::Caught(Catch::Suspend));
-        if self.threads.get(&tid).is_some_and(is_suspended) { self.complete(tid, -i64::from(errno)) } else { Ok(()) }
+        match self.threads.get(&tid) {
+            Some(thread) if thread.awaits_signal => self.repeat(tid),
+            Some(thread) if thread.is_suspended || thread.ending == Some(Ending::Caught(Catch::Suspend)) => {
+                self.complete(tid, -i64::from(errno))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Lets an interrupted call return `result` instead of being made again. Its thread must not have run since.
@@ -180,7 +193,7 @@ impl Tracer {
 
     /// Lets a suspended thread make its call again.
     pub fn repeat(&mut self, tid: i32) -> io::Result<()> {
-        self.update(tid, |thread| thread.is_suspended = false)
+        self.update(tid, |thread| (thread.is_suspended, thread.awaits_signal) = (false, false))
     }
 
     /// Begins to stop threads. The caller must go on answering events until [`Self::grant`] returns the hold. Calls that have not been reported
@@ -350,6 +363,14 @@ impl Tracer {
                 let is_over = signal != libc::SIGTRAP || !procfs::status(tid).is_ok_and(|status| has_pending_stop(&status));
                 let event = thread.on_stop(tid, stop, self.cpuid)?;
                 if is_over { self.end_stopping(tid).map(|()| event) } else { Ok(event) }
+            }
+            Stop::Signal(signal) => {
+                let mut info = sys::signal_info(tid)?;
+                if let Some(&(pid, uid)) = self.senders.get(&signal).filter(|_| (info.code, info.pid) == (libc::SI_USER, 1)) {
+                    info = info.from_sender(pid, uid);
+                    sys::set_signal_info(tid, info)?;
+                }
+                thread.ask(Question::Signal(signal), Event::Signal(info))
             }
             _ => thread.on_stop(tid, stop, self.cpuid),
         }

@@ -15,6 +15,7 @@
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -84,7 +85,7 @@ static void *waits(void *index) {
 static volatile int handled, sender;
 static void handle(int signal, siginfo_t *info, void *context) { handled++, sender = info->si_pid; }
 
-// The test sends SIGUSR1 each time that it has parked this thread in one of these calls. The tracer names the sender 4242.
+// The test sends SIGUSR1 each time that it has parked this thread in one of these calls.
 static void wakeups(void) {
     int pipes[2], poller = epoll_create1(0);
     char byte;
@@ -99,7 +100,7 @@ static void wakeups(void) {
                      : round % 6 == 3 ? read(pipes[0], &byte, 1)
                      : round % 6 == 4 ? sigsuspend(&none)
                                       : epoll_pwait(poller, &event, 1, -1, &none);
-        CHECK(result == -1 && errno == EINTR && handled && sender == 4242);
+        CHECK(result == -1 && errno == EINTR && handled);
         handled = 0;
     }
 }
@@ -216,6 +217,22 @@ static void sequences(void) {
 }
 
 // The arguments are the test, the data for timed waits, and their numbers.
+static void sockets(void) {
+    int pair[2], byte;
+    CHECK(!socketpair(AF_UNIX, SOCK_STREAM, 0, pair));
+    CHECK(!setsockopt(*pair, SOL_SOCKET, SO_RCVTIMEO, &(struct timeval){.tv_usec = WAIT_MS * 1000}, sizeof(struct timeval)));
+    do {
+        double begun = now();
+        CHECK(read(*pair, &byte, 1) < 0 && errno == EAGAIN && now() - begun > WAIT_MS * 0.00095);
+    } while (!is_done());
+}
+
+// The tracer puts each SIGUSR2 back once.
+static void put_back(void) {
+    sigaction(SIGUSR2, &(struct sigaction){.sa_sigaction = handle, .sa_flags = SA_SIGINFO}, 0);
+    for (int count = 1; !is_done(); count++) CHECK(!raise(SIGUSR2) && handled == count && sender == getpid());
+}
+
 static void install_filter(int count, char **arguments) {
     struct sock_filter code[64] = {BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0)}, *next = code + 1;
     for (int index = 1; index < count; index++) {
@@ -235,6 +252,8 @@ int main(int count, char **arguments) {
     install_filter(count, arguments), close(creat("filtered", 0644));
     if (!strcmp(test, "calls")) in_threads(calls, 2);
     else if (!strcmp(test, "waits")) in_threads(waits, 11);
+    else if (!strcmp(test, "sockets")) sockets();
+    else if (!strcmp(test, "put_back")) put_back();
     else if (!strcmp(test, "wakeups")) wakeups();
     else if (!strcmp(test, "masks")) masks();
     else if (!strcmp(test, "ignored")) CHECK(!pipe(transfer)), in_threads(ignored, 4);

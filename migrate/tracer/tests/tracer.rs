@@ -35,6 +35,7 @@ struct Bed {
     /// The thread that waits for the counter, and since when.
     asker: Option<(i32, Instant)>,
     started: Instant,
+    has_put_back: bool,
     /// Set if every other fork is to be undone: whether the next one is, and the children that wait for their creators' events.
     undoing: Option<(bool, Vec<i32>)>,
 }
@@ -51,8 +52,17 @@ impl Bed {
         guest.current_dir(&dir).env("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
         guest.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(dir.path().join("errors")).unwrap());
         let root = guest.spawn().unwrap().id().cast_signed();
-        let mut bed =
-            Self { dir, root, tracer: Tracer::default(), end: None, counter: 0, asker: None, started: Instant::now(), undoing: None };
+        let mut bed = Self {
+            dir,
+            root,
+            tracer: Tracer::default(),
+            end: None,
+            counter: 0,
+            asker: None,
+            started: Instant::now(),
+            has_put_back: false,
+            undoing: None,
+        };
         bed.tracer.seize(&[root], &Parked::default()).unwrap();
         bed.undoing = (test == "undone").then(Default::default);
         bed.create("traced");
@@ -85,7 +95,15 @@ impl Bed {
             }
             Event::Call(..) => Answer::Watch,
             Event::Returned(offset) => Answer::Return(offset + 1_000_000),
-            Event::Signal(info) if info.signo == libc::SIGUSR1 => Answer::Deliver(info.from_process(4242, 0)),
+            // Every other time, so that the signal is delivered in the end.
+            Event::Signal(info) if info.signo == libc::SIGUSR2 && !std::mem::replace(&mut self.has_put_back, true) => {
+                self.tracer.answer(tid, Answer::Suspend).unwrap();
+                return self.tracer.fail(tid, libc::EIO).unwrap();
+            }
+            Event::Signal(info) if info.signo == libc::SIGUSR2 => {
+                self.has_put_back = false;
+                Answer::Continue
+            }
             Event::Born if let Some((_, born)) = &mut self.undoing => {
                 // The second of the two events lets the child run.
                 if born.extract_if(.., |child| *child == tid).count() == 0 {
@@ -217,4 +235,4 @@ macro_rules! guests {
     )+};
 }
 
-guests!(calls, waits, wakeups, masks, ignored, ignored_by_waiter, births, undone, stops, sequences);
+guests!(calls, waits, sockets, put_back, wakeups, masks, ignored, ignored_by_waiter, births, undone, stops, sequences);

@@ -1,4 +1,4 @@
-//! CPU time limits (`ulimit -t`, RLIMIT_CPU) across moves: the CPU time used at the source is subtracted from the limit of the copy.
+//! CPU time limits (`ulimit -t`, RLIMIT_CPU) in checkpoints: the CPU time used at the source is subtracted from the limit of the copy.
 
 use std::fs;
 use std::path::Path;

@@ -125,7 +125,7 @@ pub enum ToAgent {
     Abort,
     /// The sender of the [`Self::Signal`] that follows.
     Sender {
-        /// Its PID at home.
+        /// Its PID at home; 0 for the kernel, as with the keys of a terminal.
         pid: i32,
         /// Its real user.
         uid: u32,

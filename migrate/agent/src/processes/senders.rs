@@ -1,12 +1,14 @@
 //! Sends home's signals so that `si_pid` and `si_uid` name their senders.
 //!
 //! Only sigqueue(3) lets a process name another sender. So kill(2) is called by a new process with the sender's PID, or by the proxy or ancestor
-//! that has this PID. If neither is possible, init sends the signal itself.
+//! that has this PID. If neither is possible, init sends the signal itself, and the guest's tracer names the sender when it is delivered.
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mosix_sys::Threads;
+use mosix_sys::guest_tracer::{Connection, DIRECTORY, Request};
 use mosix_sys::sys::{SigInfo, kill, queue_signal};
 use mosix_sys::visit::visit;
 use nix::unistd::{Uid, setresuid};
@@ -68,7 +70,10 @@ impl Senders {
         if let Some(value) = value {
             let info = SigInfo::queued(signo, value.cast_unsigned());
             let _ = queue_signal(target, &sender.map_or(info, |sender| info.from_process(sender.pid, sender.uid)));
-        } else if !sender.is_some_and(|sender| self.kill_as(sender, target, signo)) {
+        } else if !sender.is_some_and(|sender| sender.pid > 1 && self.kill_as(sender, target, signo)) {
+            let request = Request::SendsAs(signo, sender.map_or((1, 0), |sender| (sender.pid, sender.uid)));
+            // A guest at home may have no tracer.
+            let _ = Connection::open(Path::new(DIRECTORY)).and_then(|tracer| tracer.ask(&request));
             let _ = kill(target, signo);
         }
     }

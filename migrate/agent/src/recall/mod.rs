@@ -10,7 +10,7 @@
 //!
 //! [`supervisor`] traces the guest, and gets the calls that its seccomp filter holds ([`program`]). [`special`] gets those that open a FIFO or device in
 //! a served directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
-//! prepare calls that then run here, [`forks`] gets new IDs from home, [`status`] corrects results, and [`cpuid`] hides features.
+//! prepare calls that then run here, [`forks`] gets new IDs from home, [`status`] corrects results, and [`cpuid`] hides features. A [core dump](cores) is a recall, too.
 //! A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
@@ -21,6 +21,7 @@
 pub(crate) mod anchors;
 mod backlog;
 mod births;
+mod cores;
 mod cpuid;
 pub(crate) mod departure;
 mod descriptors;
@@ -90,21 +91,20 @@ pub(crate) struct FileLayout {
     checks_paths: bool,
     /// Home does not serve all directories.
     has_direct: bool,
-    /// The served pipes, each with its access mode. They look like regular files to the kernel.
-    pipes: Vec<(u16, i32)>,
-    /// The served files whose position others can change, each with its access mode.
-    shared: Vec<(u16, i32)>,
+    /// It has a served pipe, which looks like a regular file to the kernel.
+    has_pipes: bool,
+    /// It has a served file whose position others can change.
+    shares_positions: bool,
 }
 
 impl FileLayout {
     pub(crate) fn of(setup: &Setup, trees: &Trees, is_home: bool) -> Self {
         let is_root_served = trees.folders.iter().any(|tree| tree.is_served && tree.path == "/");
-        let shared = setup.served.iter().filter(|file| !file.stream && !file.cached).map(|file| (file.id, file.access)).collect();
         Self {
             checks_paths: is_root_served && !is_home,
-            pipes: setup.served.iter().filter(|file| file.stream).map(|file| (file.id, file.access)).collect(),
+            has_pipes: setup.served.iter().any(|file| file.stream),
             has_direct: !is_root_served || trees.folders.iter().any(|tree| !tree.is_served),
-            shared,
+            shares_positions: setup.served.iter().any(|file| !file.stream && !file.cached),
         }
     }
 }

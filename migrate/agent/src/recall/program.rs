@@ -1,6 +1,5 @@
 //! Composes the seccomp filter of one guest, and gives it to the guest's processes.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -45,26 +44,14 @@ fn compose(setup: &Setup, Needs { is_home, files, pids, placed, memory, checks_c
     });
     let program = filter::with_exemptions(&filter::with_family_calls(&program), pids, has_network);
     let has_other_devices = files.checks_paths || !placed.is_empty();
-    let program = filter::with_preparations(&program, has_other_devices, &shared_descriptors(&files.shared, placed));
+    let program = filter::with_preparations(&program, has_other_devices, files.shares_positions);
     let program =
         if has_other_devices { filter::with_calls(&program, &[&filter::STAT_CALLS[..], &filter::STATFS_CALLS].concat()) } else { program };
     let program = if files.checks_paths { filter::with_calls(&program, &filter::LOOKUP_CALLS) } else { program };
-    let pipes = shared_descriptors(&files.pipes, placed);
-    let program = if pipes.is_empty() { program } else { filter::with_served_pipes(&program, &pipes) };
+    let program = if files.has_pipes { filter::with_served_pipes(&program) } else { program };
     let program = filter::with_home_memory(&program, &memory.addresses(Kind::Semaphore), &memory.data_addresses());
     let program = if checks_code { filter::with_code_mappings(&program) } else { program };
     if is_home { program } else { filter::with_lists(&program) }
-}
-
-/// The file descriptors of the `shared` files, and those that programs commonly make duplicates of them.
-fn shared_descriptors(shared: &[(u16, i32)], placed: &[Placed]) -> Vec<i32> {
-    let mut fds = BTreeSet::new();
-    for (file, access) in shared {
-        fds.extend(placed.iter().filter(|placed| placed.file == *file).map(|placed| placed.fd));
-        fds.extend((*access != libc::O_WRONLY).then_some(libc::STDIN_FILENO));
-        fds.extend([libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().filter(|_| *access != libc::O_RDONLY));
-    }
-    fds.into_iter().collect()
 }
 
 /// Adds the filter to the complete images.

@@ -21,6 +21,7 @@ use nix::sched::{CloneFlags, setns};
 
 use super::backlog::Waiting;
 use super::births::Births;
+use super::cores::Cores;
 use super::descriptors::{self, Verdict};
 use super::forks::Forks;
 use super::kernel_files::Need;
@@ -86,7 +87,7 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
         let (semaphores, server) = memory.map(|ends| ends.into_server(notifier)).unzip();
         server.into_iter().for_each(|server| drop(scope.spawn(server)));
         let paths = checks_paths.then(kernel_files::Lookups::default);
-        let sorter = Sorter { has_network, paths, semaphores, signals, files, others };
+        let sorter = Sorter { has_network, cores: (!is_home).then(Cores::default), paths, semaphores, signals, files, others };
         let tracer = std::thread::Builder::new().name(guest_tracer::NAME.into());
         tracer.spawn_scoped(scope, move || exit(tracing::run(requests, notifier, &jobs, forks, sorter)))?;
         drop(ready);
@@ -156,6 +157,8 @@ impl FileWork {
 /// The first look at each held call, on the tracer's thread.
 struct Sorter {
     has_network: bool,
+    /// `None` at home.
+    cores: Option<Cores>,
     paths: Option<kernel_files::Lookups>,
     semaphores: Option<server::Queue>,
     signals: Sender<Held>,
@@ -171,6 +174,7 @@ impl Judge for Sorter {
             _ if buffers::touches_values(call.tid, number, &call.arguments) => &self.others,
             Decision::Recall => &self.others,
             Decision::Descriptor if descriptors::may_run_at_once(call) => return Some(Answer::Continue),
+            _ if number == libc::SYS_lseek && !positions::is_served(call) => return Some(Answer::Continue),
             Decision::Process(index) if is_or_was_own(call.arguments[index] as i32, births) => return Some(Answer::Continue),
             _ if let Some(need) = self.paths.as_mut().and_then(|paths| paths.examine(call, births)) => match need {
                 Need::Home(held) => {
@@ -202,6 +206,11 @@ impl Judge for Sorter {
 
     fn on_start(&mut self, call: &Held) -> Option<Answer> {
         if cpuid::are_hidden() { pass_on(&self.files, FileWork::Breakpoints(*call, None)) } else { Some(Answer::Continue) }
+    }
+
+    fn on_signal(&mut self, tid: i32, signal: i32) -> Answer {
+        let held = self.cores.as_mut().and_then(|cores| cores.as_recall(tid, signal));
+        if held.is_some_and(|held| register::add(tid, held, libc::EIO).is_ok()) { Answer::Suspend } else { Answer::Continue }
     }
 }
 

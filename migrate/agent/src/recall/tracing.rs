@@ -32,6 +32,8 @@ pub(super) trait Judge {
     fn on_success(&mut self, call: &Held, result: u64) -> Option<Answer>;
     /// An execve(2) has succeeded, and the program has not run.
     fn on_start(&mut self, call: &Held) -> Option<Answer>;
+    /// A thread is about to get this signal.
+    fn on_signal(&mut self, tid: i32, signal: i32) -> Answer;
 }
 
 /// A thread that is stopped for the emulation of an access.
@@ -151,6 +153,7 @@ impl Tracing {
             Event::Returned(result @ 0..) => {
                 self.calls.get(&tid).map_or(Some(Answer::Continue), |call| judge.on_success(call, result.cast_unsigned()))
             }
+            Event::Signal(info) => Some(judge.on_signal(tid, info.signo)),
             Event::Ended(_) => self.calls.remove(&tid).and(None),
             _ => Some(Answer::Continue),
         }

@@ -56,8 +56,6 @@ const RETURN: u16 = 0x06;
 
 /// Maximum number of PIDs in a program; each takes two of its 4096 instructions.
 const MAX_PIDS: usize = 512;
-/// Maximum number of values with which a program compares an argument; a conditional jump skips at most 255 instructions.
-const MAX_VALUES: usize = 100;
 const ARCH_SET_FS: u32 = 0x1002;
 /// Sizes of `sockaddr_nl`, `sockaddr_in`, `sockaddr_in6` and `sockaddr_storage`.
 const NETWORK_ADDRESS_BYTES: [u32; 4] = [12, 16, 28, 128];
@@ -151,29 +149,25 @@ pub fn with_exemptions(program: &[u8], own: &[i32], has_network: bool) -> Vec<u8
 }
 
 /// Makes `program` hold calls that are no recalls, but need the supervisor before they run: if `has_starts`, the one with which a new program sets
-/// its thread pointer, and lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END` on the file descriptors `outputs`.
+/// its thread pointer, and if it `shares_positions`, lseek(2) with `SEEK_SET`, `SEEK_CUR` or `SEEK_END`. Any descriptor can become a duplicate.
 #[must_use]
-pub fn with_preparations(program: &[u8], has_starts: bool, outputs: &[i32]) -> Vec<u8> {
+pub fn with_preparations(program: &[u8], has_starts: bool, shares_positions: bool) -> Vec<u8> {
     let mut native = Vec::new();
     if has_starts {
         native.extend(if_call(libc::SYS_arch_prctl, vec![load(0), Instruction(IF_EQUAL, 0, 1, ARCH_SET_FS), HOLD]));
     }
-    if !outputs.is_empty() {
-        let fds = hold_values(outputs);
-        let head = [load(2), Instruction(IF_ABOVE, fds.len() as u8 + 1, 0, libc::SEEK_END as u32), load(0)];
-        native.extend(if_call(libc::SYS_lseek, [&head[..], &fds].concat()));
+    if shares_positions {
+        native.extend(if_call(libc::SYS_lseek, vec![load(2), Instruction(IF_ABOVE, 1, 0, libc::SEEK_END as u32), HOLD]));
     }
     prepend_native(native, program)
 }
 
-/// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), those about its size, and on `pipes`
-/// sendfile(2) and `FIONREAD`.
+/// Makes `program` hold the calls on a pipe that FUSE does not pass on: splice(2), sendfile(2), `FIONREAD`, and those about its size.
 #[must_use]
-pub fn with_served_pipes(program: &[u8], pipes: &[i32]) -> Vec<u8> {
-    let on_pipes = |argument| [vec![load(argument)], hold_values(pipes)].concat();
-    let unread = [vec![load(1), Instruction(IF_EQUAL, 0, on_pipes(0).len() as u8, libc::FIONREAD as u32)], on_pipes(0)].concat();
-    let size = [vec![load(1)], hold_values(&[libc::F_GETPIPE_SZ, libc::F_SETPIPE_SZ])].concat();
-    let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_fcntl, size), (libc::SYS_sendfile, on_pipes(1)), (libc::SYS_ioctl, unread)];
+pub fn with_served_pipes(program: &[u8]) -> Vec<u8> {
+    let if_command = |values: &[i32]| [vec![load(1)], hold_values(values)].concat();
+    let (unread, size) = (if_command(&[libc::FIONREAD as i32]), if_command(&[libc::F_GETPIPE_SZ, libc::F_SETPIPE_SZ]));
+    let calls = [(libc::SYS_splice, vec![HOLD]), (libc::SYS_fcntl, size), (libc::SYS_sendfile, vec![HOLD]), (libc::SYS_ioctl, unread)];
     calls.into_iter().fold(program.to_vec(), |program, (number, body)| prepend_native(if_call(number, body), &program))
 }
 
@@ -269,11 +263,8 @@ fn if_call(number: i64, body: Vec<Instruction>) -> Vec<Instruction> {
     [vec![Instruction(LOAD, 0, 0, NUMBER), Instruction(IF_EQUAL, 0, body.len() as u8, number as u32)], body].concat()
 }
 
-/// Holds the call if the loaded argument is one of these. With too many values it is always held, and the supervisor decides.
+/// Holds the call if the loaded argument is one of these.
 fn hold_values(values: &[i32]) -> Vec<Instruction> {
-    if values.len() > MAX_VALUES {
-        return vec![HOLD];
-    }
     values.iter().flat_map(|value| [Instruction(IF_EQUAL, 0, 1, value.cast_unsigned()), HOLD]).collect()
 }
 
@@ -433,13 +424,12 @@ mod tests {
 
     #[test]
     fn preparations_add_only_their_own_calls() {
-        let many: Vec<i32> = (0..1000).rev().collect();
-        for (has_starts, outputs) in [(true, &[][..]), (false, &[7, 1]), (true, &many)] {
-            let (base, program) = (away(), with_preparations(&away(), has_starts, outputs));
+        for (has_starts, shares_positions) in [(true, false), (false, true), (true, true)] {
+            let (base, program) = (away(), with_preparations(&away(), has_starts, shares_positions));
             for (number, argument) in (0..600).flat_map(|number| [0, 1, 7, ARCH_SET_FS].map(|argument| (number, argument))) {
                 let is_added = match i64::from(number) {
                     libc::SYS_arch_prctl => has_starts && argument == ARCH_SET_FS,
-                    libc::SYS_lseek => argument <= libc::SEEK_END as u32 && outputs.contains(&argument.cast_signed()),
+                    libc::SYS_lseek => argument <= libc::SEEK_END as u32 && shares_positions,
                     _ => false,
                 };
                 let expected = is_added || is_held(&base, NATIVE_ARCH, number, argument);

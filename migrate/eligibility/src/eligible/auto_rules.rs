@@ -32,8 +32,7 @@ pub fn automatic(facts: &Facts, rules: &AutoRules, cpus: usize) -> Vec<String> {
         reasons.push("it has a real-time priority, which only this machine's scheduler can honour".to_owned());
     }
     if crate::hazards::is_filtered(facts) {
-        reasons
-            .push("it has a seccomp filter, which may forbid the calls that keep its CPU clocks and device numbers in a move".to_owned());
+        reasons.push("it has a seccomp filter, which may forbid the calls that keep its CPU clocks in a move".to_owned());
     }
     if let Some(thread) = facts.threads.iter().find(|thread| thread.cpus < cpus) {
         reasons.push(format!("it is bound to {} of {cpus} CPUs: its CPU affinity is meant for this machine", thread.cpus));

@@ -70,6 +70,8 @@ pub(crate) struct Body {
     open_files: OpenFiles,
     criu: Criu,
     tls: Tls,
+    /// It is dumped for a checkpoint, and runs on here.
+    is_saved: bool,
     deadline: Duration,
     connect: Duration,
 }
@@ -96,6 +98,7 @@ impl Body {
             open_files: OpenFiles::default(),
             criu: node.criu.clone(),
             tls: node.tls.clone(),
+            is_saved: false,
             deadline: node.config.move_timeout(),
             connect: node.config.connect_timeout(),
         }
@@ -110,9 +113,9 @@ impl Body {
         &self.attributes
     }
 
-    /// Gives CRIU so much longer: it is to write all memory to a disk.
-    pub(crate) fn with_more_time(self, time: Duration) -> Self {
-        Self { deadline: self.deadline + time, ..self }
+    /// For a checkpoint, which gives CRIU so much longer: it is to write all memory to a disk.
+    pub(crate) fn saved_within(self, copy_time: Option<Duration>) -> Self {
+        Self { deadline: self.deadline + copy_time.unwrap_or_default(), is_saved: copy_time.is_some(), ..self }
     }
 
     /// Copies the body's memory, freezes it, dumps it into `dir` and sends it, unless `give_up` is notified. On an error the process keeps running.

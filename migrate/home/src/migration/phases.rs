@@ -218,9 +218,9 @@ impl DeputyTask {
         let (node, events, pid) = (self.node.clone(), self.events.clone(), self.plan.root.pid);
         let departure = node.scheduler.depart(pid as u64, pid, Some(order.request.cpus), order.request.memory_bytes);
         node.scheduler.wish_is_answered(pid as u64);
-        let copy_time = if order.is_checkpoint() { node.config.copy_timeout() } else { Duration::ZERO };
+        let copy_time = order.is_checkpoint().then(|| node.config.copy_timeout());
         let open_files = self.files.served().map(|served| served.trees().open_files()).unwrap_or_default();
-        let body = self.body.clone()?.with(self.network.as_ref().map(Network::gate), open_files).with_more_time(copy_time);
+        let body = self.body.clone()?.with(self.network.as_ref().map(Network::gate), open_files).saved_within(copy_time);
         let interrupt = self.migration.as_mut()?.dumping(departure);
         let (tls, lease) = (node.tls.clone(), node.config.lease());
         let supplier =

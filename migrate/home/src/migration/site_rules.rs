@@ -5,8 +5,9 @@ mod limits;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use mosix_attributes::patch::falling_clocks;
-use mosix_attributes::terms::{TerminalAccess, Terms};
+use mosix_attributes::patch;
+use mosix_attributes::terms::{TerminalAccess, Terms, hands_over_cores};
+use mosix_eligibility::inexact;
 use mosix_eligibility::site::{self, NodeCgroups, PacketFilter};
 use mosix_protocol::agent::ToAgent;
 use mosix_protocol::local::MoveError;
@@ -83,11 +84,11 @@ impl DeputyTask {
         let pids: Vec<i32> = self.plan.members().map(|member| member.pid).collect();
         let (reads_filter, has_sockets) = (wants_network && self.network.is_none(), self.plan.has_network);
         let of_guests = self.node.config.cgroups_of_guests();
-        let checks_clocks = self.body.is_some() && self.node.config.moving.cpu_clocks && !order.is_checkpoint();
+        let (is_leaving, wants_patches) = (self.body.is_some() && !order.is_checkpoint(), self.node.config.moving.cpu_clocks);
         let examine = move || {
             let filter = if reads_filter { PacketFilter::read() } else { PacketFilter::default() };
-            let clocks = || pids.iter().filter(|_| checks_clocks).find_map(|pid| Some(format!("process {pid} {}", falling_clocks(*pid)?)));
-            let why = site::confinement(&pids, &NodeCgroups::new(of_guests)).or_else(clocks);
+            let state = || inexact::reason_to_stay(&pids).or_else(|| wants_patches.then(|| patch::obstacle(pids.iter().copied()))?);
+            let why = site::confinement(&pids, &NodeCgroups::new(of_guests)).or_else(|| is_leaving.then(state)?);
             why.or_else(|| has_sockets.then(|| site::filtered_socket(&pids, filter))?).map_or(Ok(filter), Err)
         };
         let filter = spawn_blocking(examine).await.unwrap_or_else(|error| Err(error.to_string()));
@@ -100,6 +101,7 @@ impl DeputyTask {
                 terminals: TerminalAccess::here(),
                 is_in_container: self.container.is_some(),
                 keeps_cpu_clocks: self.node.config.moving.cpu_clocks,
+                hands_over_cores: hands_over_cores(),
                 is_training: self.plan.members().any(|member| uses_pytorch(member.pid)),
                 ..Terms::default()
             };

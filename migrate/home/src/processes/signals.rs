@@ -78,7 +78,8 @@ impl DeputyTask {
 
     /// The signal of this event must follow. No process learns the sender of SIGKILL or SIGSTOP.
     fn name_sender(&mut self, event: StubEvent) {
-        if let StubEvent::Signal { signo, sender_pid: pid @ 2.., sender_uid: uid, .. } = event
+        if let StubEvent::Signal { signo, code, sender_pid: pid, sender_uid: uid, .. } = event
+            && (pid > 1 || code == libc::SI_KERNEL)
             && ![libc::SIGKILL, libc::SIGSTOP].contains(&signo)
         {
             self.tell_guest(ToAgent::Sender { pid, uid });

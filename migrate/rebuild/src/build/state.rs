@@ -2,7 +2,6 @@
 
 use anyhow::{Result, ensure};
 use mosix_attributes::{Attribute, Cpus, Limit, Scheduling};
-use mosix_sys::procfs::{Stat, TICKS_PER_S};
 
 use super::calls::{Thread, syscall};
 use super::descriptors::Table;
@@ -60,12 +59,10 @@ pub(super) fn set_thread(thread: &mut Thread, process: &Process, core: &Core) ->
 pub(super) fn set_last(leader: &mut Thread, process: &Process) -> Result<()> {
     let (pid, task, free) = (process.pid, &process.leader.task, Cpus::of(0)?);
     let now = mosix_attributes::settings(pid, &free)?;
-    let stat = Stat::of_thread(pid, pid)?;
-    let used_s = (stat.user_ticks().unwrap_or(0) + stat.system_ticks().unwrap_or(0)) / TICKS_PER_S;
     for (resource, limit) in (0..).zip(task.rlimits.iter().flat_map(|all| &all.rlimits)) {
-        // The images have the CPU time that is left.
-        let [soft, hard] = [limit.cur, limit.max].map(|value| value.saturating_add(if resource == libc::RLIMIT_CPU { used_s } else { 0 }));
-        if !now.contains(&Attribute::Limit(Limit { resource, soft, hard })) {
+        let (soft, hard) = (limit.cur, limit.max);
+        // No guest has a limit of CPU time.
+        if resource != libc::RLIMIT_CPU && !now.contains(&Attribute::Limit(Limit { resource, soft, hard })) {
             let new = leader.words(&[soft, hard]);
             let _ = leader.try_call(syscall!(SYS_setrlimit, resource, new))?;
         }

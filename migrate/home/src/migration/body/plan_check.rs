@@ -5,6 +5,7 @@ use anyhow::{Result, bail};
 use mosix_api::stored::layout::Descriptor;
 use mosix_eligibility::eligible::{Channel, ChannelKind, Plan};
 use mosix_eligibility::facts::{Facts, FactsError, Fingerprint, descendants};
+use mosix_eligibility::inexact;
 use mosix_eligibility::judging::{JudgeError, judge_held, judge_process};
 use mosix_protocol::agent::Placed;
 use mosix_protocol::local::MoveError;
@@ -43,6 +44,17 @@ impl<'a> StillAsPlanned<'a> {
         }
         *self.body.found.lock() = plan;
         Ok(())
+    }
+
+    /// Refuses state that a copy would get only approximately.
+    fn check_exact(&self, found: &Plan) -> Result<()> {
+        if let Some((pid, _)) = self.body.signals.lock().iter().find(|(_, signals)| signals.counts_overruns) {
+            bail!(
+                "process {pid} has a periodic POSIX timer, which would miss periods in a move: it can move when it has stopped the timer"
+            );
+        }
+        let pids: Vec<i32> = found.members().map(|member| member.pid).collect();
+        inexact::reason_to_stay(&pids).map_or(Ok(()), |why| bail!(why))
     }
 
     fn judge(&self, seen: Vec<(i32, Fingerprint)>) -> Result<()> {
@@ -90,18 +102,17 @@ impl Check for StillAsPlanned<'_> {
     }
 
     fn held(&self) -> Result<Vec<Placed>> {
-        if let Some((pid, _)) = self.body.signals.lock().iter().find(|(_, signals)| signals.counts_overruns) {
-            bail!(
-                "process {pid} has a periodic POSIX timer, which would miss periods in a move: it can move when it has stopped the timer"
-            );
-        }
         let seen = std::mem::take(&mut *self.seen.lock());
         let known = placed(&self.body.found());
         if seen.is_empty() || seen != fingerprints(self.body.pid)? || !knows_locks(&known, &seen) || !all_exist(&known, &seen) {
             let stubs = self.body.stubs.known();
             self.compare(judge_held(self.body.pid, &stubs, &self.body.plan.channels))?;
         }
-        Ok(placed(&self.body.found()))
+        let found = self.body.found();
+        if !self.body.is_saved {
+            self.check_exact(&found)?;
+        }
+        Ok(placed(&found))
     }
 }
 

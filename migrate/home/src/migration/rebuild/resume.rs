@@ -148,7 +148,7 @@ impl DeputyTask {
                     let value = value.filter(|_| reach != Reach::Group);
                     let info =
                         signal(signo, if value.is_some() { libc::SI_QUEUE } else { libc::SI_USER }, value.unwrap_or(0).cast_unsigned());
-                    let info = if let Some((pid, uid)) = sender.take() { info.from_process(pid, uid) } else { info };
+                    let info = if let Some((pid, uid)) = sender.take() { info.from_sender(pid, uid) } else { info };
                     signals.extend(receivers.map(|receiver| (*receiver, info)));
                 }
                 _ => {}
