@@ -38,7 +38,7 @@ questions() {
     set -E
     # The reader never reads.
     exec 8> >(sleep 1000)
-    for question in 'fcntl.ioctl(file, 2, bytes(4))' 'fcntl.fcntl(8, fcntl.F_GETPIPE_SZ)' 'fcntl.ioctl(8, termios.FIONREAD, bytes(4))' \
+    for question in 'fcntl.fcntl(8, fcntl.F_GETPIPE_SZ)' 'fcntl.ioctl(file, 2, bytes(4))' 'fcntl.ioctl(8, termios.FIONREAD, bytes(4))' \
         'os.getpriority(os.PRIO_PROCESS, parent)' 'os.getsid(1)' 'os.readlink("/proc/self/ns/pid")' 'tcp.getsockopt(6, socket.TCP_SYNCNT)'; do
         guest "assert ($question) == answer; os.mkdir('asked'), step('end')" "$prelude
 os.write(8, b'unread')

@@ -300,11 +300,24 @@ pub(super) async fn write_stream(file: &AsyncFd<File>, mut bytes: &[u8]) -> std:
         tokio::task::consume_budget().await;
         let mut ready = file.writable().await?;
         super::pipe_turns::await_turn(file.get_ref()).await;
-        if let Ok(count) = ready.try_io(|file| file.get_ref().write(in_lines(bytes))) {
-            bytes = bytes.get(count?..).unwrap_or_default();
+        match ready.try_io(|file| file.get_ref().write(in_lines(bytes))) {
+            Ok(count) => bytes = bytes.get(count?..).unwrap_or_default(),
+            Err(_would_block) => make_up_for_gaps(file.get_ref()),
         }
     }
     Ok(())
+}
+
+/// Enlarges a pipe that is full below its capacity. Whole lines fill its pages less densely than the program's own writes, but it must hold as
+/// much as before: its reader may first wait for the writer's exit.
+fn make_up_for_gaps(pipe: &File) {
+    /// Twice the default capacity of a pipe.
+    const ENOUGH_BYTES: usize = 128 << 10;
+    let has_gaps = |size: usize| size < ENOUGH_BYTES && rustix::io::ioctl_fionread(pipe).is_ok_and(|unread| unread < size as u64);
+    if rustix::pipe::fcntl_getpipe_size(pipe).is_ok_and(has_gaps) {
+        // On failure, some output may not fit.
+        let _ = rustix::pipe::fcntl_setpipe_size(pipe, ENOUGH_BYTES);
+    }
 }
 
 #[cfg(test)]

@@ -118,7 +118,6 @@ impl Stdio {
             }
             ChannelKind::PipeOut { .. } => {
                 let file = any_of(&channel.fds, |end| checked(channel, reopen(end, OpenOptions::new().write(true))?))?;
-                enlarge(&file);
                 self.writers.add_pipe(channel.id, sys::watch(file)?);
             }
             ChannelKind::FileOut => anyhow::bail!("a file cannot be relayed through a pipe"),
@@ -410,17 +409,6 @@ pub(crate) fn any_of<T>(ends: &[Descriptor], mut open: impl FnMut(Descriptor) ->
         }
     }
     result
-}
-
-/// Enlarges a pipe. Whole lines fill its pages less densely than the program's own writes, but it must hold as much as before: its reader
-/// may first wait for the writer's exit.
-fn enlarge(pipe: &File) {
-    /// Twice the default capacity of a pipe.
-    const ENOUGH_BYTES: usize = 128 << 10;
-    if rustix::pipe::fcntl_getpipe_size(pipe).is_ok_and(|bytes| bytes < ENOUGH_BYTES) {
-        // On failure, some output may not fit.
-        let _ = rustix::pipe::fcntl_setpipe_size(pipe, ENOUGH_BYTES);
-    }
 }
 
 pub(crate) fn reopen(Descriptor { pid, fd }: Descriptor, options: &mut OpenOptions) -> Result<File> {
