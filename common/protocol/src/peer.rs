@@ -46,8 +46,7 @@
 //! * *File check* (`Opening::CompareFiles`): before the holder of a group copies it, it asks the target whether the group will find its files
 //!   there. The target also sends the build IDs or hashes of mapped files.
 //! * *Group stream with a tree comparison* (`Opening::Trees`): before the offer, home asks the target which of home's folder trees it has itself. The
-//!   target answers a [`TreeMark`] for each. Where these do not tell, home makes a file in the tree, and asks whether the target sees it
-//!   ([`AfterTrees::Files`]). Home serves the other trees by the file stream, and says so in the offer ([`AfterTrees::Offer`]).
+//!   target answers a [`TreeMark`] for each. Home serves the other trees by the file stream, and says so in the offer ([`AfterTrees::Offer`]).
 //! * *Settings stream* (`Opening::Settings`): home connects to the holder of a guest. Both report changed settings of its processes, such as nice
 //!   value and limits ([`Settings`], [`SettingsNews`]). Either end may close it: then changes are applied after the next move.
 //! * *Open files stream* (`Opening::OpenFiles`): home connects to the holder of a guest, and names files that it had open when it left. The holder

@@ -41,7 +41,7 @@ use mosix_protocol::peer::Share;
 use mosix_runtime::Node;
 use mosix_runtime::agent::OwnFiles;
 use mosix_runtime::sys::has_ended;
-use mosix_runtime::trees::Comparisons;
+use mosix_runtime::trees::ScanLock;
 use mosix_runtime::watched::Watched;
 use mosix_sys::hold::Hold;
 use mosix_transfer::failure::classify;
@@ -73,9 +73,8 @@ pub struct Home {
     processes: Processes,
     /// Settings of stubs and of their processes.
     mirrors: Mirrors,
-    /// Cached comparisons of directory trees with other nodes.
-    trees: Comparisons,
-    /// The same for placed jobs, by the mount table.
+    scans: ScanLock,
+    /// Cached comparisons of directory trees for placed jobs, by the mount table.
     recent_trees: Recent<String, Vec<mosix_protocol::agent::Tree>>,
     /// The programs, by device and inode, whose libraries other nodes have been found to have.
     recent_programs: Recent<(u64, u64), ()>,
@@ -100,7 +99,7 @@ impl Home {
             holders: Holders::default(),
             processes: Processes::default(),
             mirrors: Mirrors::default(),
-            trees: Comparisons::default(),
+            scans: ScanLock::default(),
             recent_trees: Recent::default(),
             recent_programs: Recent::default(),
             seats: Default::default(),

@@ -1,17 +1,15 @@
 //! Determines which of home's directory trees another node shares, and which home must serve to a process that runs there.
 //!
-//! The nodes compare trees before each offer. A tree is used directly only if it is certainly the same on both: they run on one kernel, or the
-//! other node sees a probe file that home has just created in it, on a [coherent](is_coherent) file system. All other trees are served, which is always correct. By default that includes the
-//! root directory, except for what [`mosix_protocol::agent::paths`] takes from the destination.
+//! The nodes compare trees before each offer. A tree is used directly only if both nodes have it from one kernel, or if `files.shared` lists it.
+//! Not even a cluster file system lets two kernels share a FIFO or a mapping. All other trees are served, which is always correct. By default
+//! that includes the root directory, except for what [`mosix_protocol::agent::paths`] takes from the destination.
 
 mod marks;
 mod select;
 mod software;
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,55 +33,27 @@ const USUAL_TREES: [&str; 4] = ["/home", "/tmp", "/var/tmp", "/srv"];
 const MAX_COMPARED: usize = 128;
 /// Maximum number of trees of one guest, and of the mount points that a destination reports. With more, no tree of home is used directly.
 const MAX_TREES: usize = 512;
-/// Maximum number of cached comparison results.
-const MAX_KNOWN: usize = 1000;
 
-/// Cache of comparisons: each pair of mounts is probed once.
+/// Allows one scan of the local mounts at a time.
 #[derive(Debug, Default)]
-pub struct Comparisons {
-    /// The key includes the path, because an automount that expires leaves its device number to the next one.
-    known: RefCell<BTreeMap<(String, TreeMark, TreeMark), bool>>,
-    /// Allows one scan of the local mounts at a time.
-    scan_lock: Arc<Mutex<()>>,
-}
+pub struct ScanLock(Arc<Mutex<()>>);
 
-impl Comparisons {
-    /// Whether both marks denote the same tree; `None`: not known yet.
-    fn is_same(&self, path: &str, own: &TreeMark, theirs: &TreeMark) -> Option<bool> {
-        match (own, theirs) {
-            (TreeMark::Folder { boot, device, inode, is_remote }, TreeMark::Folder { boot: b, device: d, inode: i, is_remote: r }) => {
-                if (boot, device, inode) == (b, d, i) {
-                    Some(true)
-                } else if is_remote | r {
-                    self.known.borrow().get(&(path.to_owned(), own.clone(), theirs.clone())).copied()
-                } else {
-                    Some(false)
-                }
-            }
-            _ => Some(false),
-        }
-    }
-
-    fn learn(&self, path: &str, own: &TreeMark, theirs: &TreeMark, is_same: bool) {
-        let mut known = self.known.borrow_mut();
-        if known.len() >= MAX_KNOWN {
-            known.clear();
-        }
-        known.insert((path.to_owned(), own.clone(), theirs.clone()), is_same);
-    }
+/// Whether both marks denote the same directory of one kernel.
+fn is_same(own: &TreeMark, theirs: &TreeMark) -> bool {
+    matches!(own, TreeMark::Folder { .. }) && own == theirs
 }
 
 /// Trees of this home that `target` may share; none if `target` is this node.
 ///
 /// # Errors
 /// A file server does not answer.
-pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<OwnTree>> {
+pub async fn own(node: &Node, scans: &ScanLock, target: &str) -> Result<Vec<OwnTree>> {
     if target == node.identity.name() || node.config.files.home_trees.is_empty() {
         return Ok(Vec::new());
     }
     let silent = "a file server does not respond to a query about its mounts";
     // A scan that is blocked on a file server keeps this lock, so no further threads pile up.
-    let guard = tokio::time::timeout(node.config.connect_timeout(), known.scan_lock.clone().lock_owned()).await.context(silent)?;
+    let guard = tokio::time::timeout(node.config.connect_timeout(), scans.0.clone().lock_owned()).await.context(silent)?;
     let files = node.config.files.clone();
     let scan = spawn_blocking(move || {
         let own = own_trees(&files);
@@ -98,32 +68,24 @@ pub async fn own(node: &Node, known: &Comparisons, target: &str) -> Result<Vec<O
 ///
 /// # Errors
 /// The target does not answer in time, or fails the comparison.
-pub async fn compare(
-    node: &Node,
-    known: &Comparisons,
-    target: &str,
-    stream: &mut impl Connection,
-    own: Vec<OwnTree>,
-) -> Result<Option<Vec<Tree>>> {
+pub async fn compare(node: &Node, target: &str, stream: &mut impl Connection, own: Vec<OwnTree>) -> Result<Option<Vec<Tree>>> {
     if own.is_empty() {
         return Ok(None);
     }
     let limit = node.config.connect_timeout() + 2 * Software::of(node).patience;
-    let result = tokio::time::timeout(limit, ask(node, known, stream, own)).await;
+    let result = tokio::time::timeout(limit, ask(node, stream, own)).await;
     let Ok(result) = result else { bail!("{target} did not report its directories in time") };
     result.map(Some).context("the nodes cannot compare their directories")
 }
 
-async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
+async fn ask(node: &Node, stream: &mut impl Connection, own: Vec<OwnTree>) -> Result<Vec<Tree>> {
     let (compared, decided): (Vec<OwnTree>, Vec<OwnTree>) = own.into_iter().partition(|tree| tree.decided.is_none());
     frame::write_frame(stream, &Opening::Trees(compared.iter().map(|tree| tree.path.clone()).collect())).await?;
     let marks: Vec<TreeMark> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
     let mut pairs: Vec<(OwnTree, TreeMark)> = compared.into_iter().zip(marks).collect();
     let root = pairs.first().is_some_and(|(own, _)| own.path == "/").then(|| pairs.remove(0).1);
-    probe(known, stream, &pairs).await?;
-    let finding = |(own, theirs): &(OwnTree, TreeMark)| match known.is_same(&own.path, &own.mark, theirs) {
-        Some(true) => (PathBuf::from(&own.path), Finding::Same),
-        _ => (PathBuf::from(&own.path), Finding::Different),
+    let finding = |(own, theirs): &(OwnTree, TreeMark)| {
+        (PathBuf::from(&own.path), if is_same(&own.mark, theirs) { Finding::Same } else { Finding::Different })
     };
     let decided = decided.into_iter().filter_map(|tree| Some((PathBuf::from(tree.path), tree.decided?)));
     let Some(TreeMark::Root { mounts }) = root else {
@@ -144,24 +106,6 @@ async fn ask(node: &Node, known: &Comparisons, stream: &mut impl Connection, own
         .into_iter()
         .filter(|(path, finding)| matches!(finding, Finding::SameBelow | Finding::OtherSoftware) || path == Path::new("/usr/local"));
     Ok(select::with_root(essential.collect(), &[]))
-}
-
-/// Settles by probe files what the marks leave open.
-async fn probe(known: &Comparisons, stream: &mut impl Connection, pairs: &[(OwnTree, TreeMark)]) -> Result<()> {
-    let open: Vec<_> = pairs.iter().filter(|(own, theirs)| known.is_same(&own.path, &own.mark, theirs).is_none()).collect();
-    if !open.is_empty() {
-        let probes: Vec<Probe> = open.iter().map(|(own, _)| Probe::new(&own.path)).collect();
-        let files: Vec<String> = probes.iter().map(|probe| probe.0.display().to_string()).collect();
-        let probes = spawn_blocking(move || probes.into_iter().map(Probe::make).collect::<Vec<_>>()).await?;
-        frame::write_frame(stream, &AfterTrees::Files(files)).await?;
-        let seen: Vec<bool> = frame::read_frame(stream, MAX_MESSAGE_BYTES).await?;
-        for ((own, theirs), (probe, is_seen)) in open.into_iter().zip(probes.iter().zip(seen)) {
-            // A folder in which root cannot create a file cannot be compared. It is served instead, with the user's permissions.
-            known.learn(&own.path, &own.mark, theirs, probe.is_some() && is_seen);
-        }
-        spawn_blocking(move || drop(probes));
-    }
-    Ok(())
 }
 
 /// A directory tree of home.
@@ -228,74 +172,19 @@ pub async fn answer(node: &Node, stream: &mut impl Connection, mut paths: Vec<St
                 let own = Software::of(node);
                 frame::write_frame(stream, &spawn_blocking(move || own.is_other_than(digest, theirs.as_deref())).await?).await?;
             }
-            AfterTrees::Files(files) => {
-                let is_there = |file: &String| is_probe(file) && is_coherent(Path::new(file));
-                let scan = spawn_blocking(move || files.iter().take(MAX_COMPARED).map(is_there).collect::<Vec<_>>());
-                frame::write_frame(stream, &scan.await?).await?;
-            }
         }
     }
-}
-
-/// A temporary file: a node that sees it shares the folder.
-struct Probe(PathBuf);
-
-const PROBE: &str = ".mosix-tree-";
-
-impl Probe {
-    fn new(folder: &str) -> Self {
-        let key: u64 = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), folder);
-        Self(Path::new(folder).join(format!("{PROBE}{key:016x}")))
-    }
-
-    fn make(self) -> Option<Self> {
-        self.0.parent().filter(|folder| is_coherent(folder))?;
-        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0).ok().map(|_| self)
-    }
-}
-
-impl Drop for Probe {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
-/// Whether this is the name of a probe file. Members must not be able to test for the existence of other files.
-fn is_probe(file: &str) -> bool {
-    Path::new(file).file_name().and_then(std::ffi::OsStr::to_str).is_some_and(|name| name.starts_with(PROBE))
-}
-
-/// Whether a file exists, and on a file system that several nodes can use as one kernel would.
-///
-/// The clients of NFS and its like cache names and attributes, and each computes the end of a file itself, so their appends overwrite each other.
-/// An overlay shows the probe files of its lower layer, as on a diskless node, but keeps its own changes.
-fn is_coherent(path: &Path) -> bool {
-    /// CIFS, SMB 2, 9P and the kernel's AFS, as in statfs(2).
-    const OTHERS: [libc::c_long; 4] = [0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6b41_4653];
-    let named = [libc::NFS_SUPER_MAGIC, libc::AFS_SUPER_MAGIC, libc::FUSE_SUPER_MAGIC, libc::OVERLAYFS_SUPER_MAGIC];
-    rustix::fs::statfs(path).is_ok_and(|found| !named.contains(&found.f_type) && !OTHERS.contains(&found.f_type))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn folder(boot: &str, inode: u64, is_remote: bool) -> TreeMark {
-        TreeMark::Folder { boot: boot.into(), device: 1, inode, is_remote }
-    }
-
     #[test]
-    fn only_what_is_certainly_the_same_is_used_directly() {
-        let known = Comparisons::default();
-        let is_same = |own: &TreeMark, theirs: &TreeMark| known.is_same("/net/a", own, theirs);
-        assert_eq!(is_same(&folder("a", 2, false), &folder("a", 2, false)), Some(true), "two nodes on one kernel");
-        assert_eq!(is_same(&folder("a", 2, false), &folder("b", 2, false)), Some(false), "machines from one disk image");
-        let (server, client) = (folder("a", 2, false), folder("b", 2, true));
-        assert_eq!(is_same(&server, &client), None);
-        known.learn("/net/a", &server, &client, true);
-        assert_eq!(is_same(&server, &client), Some(true));
-        assert_eq!(is_same(&server, &folder("c", 2, true)), None);
-        assert_eq!(known.is_same("/net/b", &server, &client), None, "other mounts with the same device numbers");
-        assert_eq!(is_same(&server, &TreeMark::Unusable), Some(false), "a directory that the other node lacks");
+    fn only_a_directory_of_one_kernel_is_used_directly() {
+        let folder = |boot: &str| TreeMark::Folder { boot: boot.into(), device: 1, inode: 2 };
+        assert!(is_same(&folder("a"), &folder("a")));
+        assert!(!is_same(&folder("a"), &folder("b")), "machines from one disk image, or with one file server");
+        assert!(!is_same(&TreeMark::Unusable, &TreeMark::Unusable));
     }
 }

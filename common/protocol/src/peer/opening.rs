@@ -151,8 +151,6 @@ pub struct FileVersion {
 /// What home says after the answer to an [`Opening::Trees`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum AfterTrees {
-    /// Does the target see these files? It answers a `Vec<bool>`.
-    Files(Vec<String>),
     /// Do guests need home's `/usr`? The target answers a `bool`. `None`: home could not compute this digest.
     Software(Digest, Option<String>),
     /// The stream is from now on the group stream of a group that is to see these folders of its home.
@@ -181,8 +179,6 @@ pub enum TreeMark {
         device: u64,
         /// Inode of the folder.
         inode: u64,
-        /// Other machines may have the same file system.
-        is_remote: bool,
     },
     /// The root directory. The node can give its guests that of their home.
     Root {

@@ -137,8 +137,8 @@ async fn connect(
     }
     let mounts = placement.unstarted.as_ref().and_then(|_| mosix_sys::procfs::mountinfo("self").ok());
     placement.trees = mounts.as_ref().and_then(|mounts| home.recent_trees.get(target, mounts, Instant::now()));
-    let own = if placement.trees.is_none() { Some(trees::own(node, &home.trees, target).await?) } else { None };
-    let own = async || if let Some(own) = own { Ok(own) } else { trees::own(node, &home.trees, target).await };
+    let own = if placement.trees.is_none() { Some(trees::own(node, &home.scans, target).await?) } else { None };
+    let own = async || if let Some(own) = own { Ok(own) } else { trees::own(node, &home.scans, target).await };
     let started = Instant::now();
     let shared = match (subject, node.id_of(target)) {
         (Subject::Burst(burst), Some(id)) if id != node.id() => {
@@ -154,7 +154,7 @@ async fn connect(
         frame::write_frame(&mut stream, &placement).await?;
         let trees = match placement.trees {
             Some(_) => None,
-            None => trees::compare(node, &home.trees, target, &mut stream, own().await?).await?,
+            None => trees::compare(node, target, &mut stream, own().await?).await?,
         };
         if let Some((mounts, trees)) = mounts.zip(trees.clone()) {
             home.recent_trees.insert(target, mounts, trees, Instant::now());
@@ -163,7 +163,7 @@ async fn connect(
     } else {
         let mut stream = connect_to_shim(node, target, if placement.sharing.is_balanced { Subject::Offer } else { subject }, group).await?;
         connecting = started.elapsed();
-        let trees = trees::compare(node, &home.trees, target, &mut stream, own().await?).await?;
+        let trees = trees::compare(node, target, &mut stream, own().await?).await?;
         (Box::new(stream), None, trees)
     };
     // Connecting includes the start of a shim, which can take seconds on a busy node. The comparison is a round trip, too.

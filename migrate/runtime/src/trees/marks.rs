@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use antidote::Mutex;
 use mosix_eligibility::facts::Mount;
-use mosix_files::is_local;
 use mosix_protocol::peer::TreeMark;
 use mosix_sys::procfs;
 use rustix::fs::{Mode, OFlags};
@@ -65,10 +64,7 @@ impl Scan {
         fs::canonicalize(path).ok().filter(|found| found == Path::new(path) && !self.boot.is_empty())?;
         let file = fs::File::from(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?);
         let found = file.metadata().ok()?;
-        // An automounter may mount local disks, so its directory is this node's own. Each mount below it is compared separately.
-        let is_automounter = self.mounts.iter().any(|mount| mount.path == path && mount.kind == "autofs");
-        let is_remote = found.is_dir() && !is_automounter && !is_local(&file);
-        Some(TreeMark::Folder { boot: self.boot.clone(), device: found.dev(), inode: found.ino(), is_remote })
+        Some(TreeMark::Folder { boot: self.boot.clone(), device: found.dev(), inode: found.ino() })
     }
 }
 
@@ -113,15 +109,6 @@ mod tests {
         let table = mounts.map(|(id, parent, path, kind)| format!("{id} {parent} 0:1 / {path} rw - {kind} none rw\n")).concat();
         let found: Vec<String> = visible(&table).into_iter().map(|mount| format!("{} {}", mount.path, mount.kind)).collect();
         assert_eq!(found, ["/ ext4", "/media xfs", "/media/a nfs"]);
-    }
-
-    #[test]
-    fn the_directory_of_an_automounter_is_a_local_one() {
-        // Like autofs, procfs is none of the disk file systems.
-        let mut scan = Scan::new();
-        assert!(matches!(scan.find("/proc"), Some(TreeMark::Folder { is_remote: true, .. })));
-        scan.mounts = visible("2 1 0:1 / /proc rw - autofs auto.master rw\n");
-        assert!(matches!(scan.find("/proc"), Some(TreeMark::Folder { is_remote: false, .. })));
     }
 
     #[test]
