@@ -39,6 +39,11 @@ fn lab_a_guest_dumps_core_at_home() {
 }
 
 #[test]
+fn lab_a_main_thread_exits_at_home() {
+    run(&["main_thread_exits"]);
+}
+
+#[test]
 fn lab_a_duplicate_of_a_shared_file_has_its_position() {
     run(&["duplicated_position"]);
 }

@@ -384,6 +384,17 @@ assert os.WCOREDUMP(status := os.waitpid(child, 0)[1]), status"
     done
 }
 
+main_thread_exits() {
+    guest "
+import ctypes, threading
+def survive():
+    while 'zombie' not in open('/proc/self/status').read(): time.sleep(0.01)
+    os.mkfifo('fifo'), os._exit(0)
+threading.Thread(target=survive).start(), ctypes.CDLL(None).syscall(60, 0)"
+    wait $pid
+    test -p fifo
+}
+
 duplicated_position() {
     python_job "
 log = os.open('log', os.O_WRONLY | os.O_CREAT)

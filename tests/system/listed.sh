@@ -39,7 +39,8 @@ questions() {
     # The reader never reads.
     exec 8> >(sleep 1000)
     for question in 'fcntl.fcntl(8, fcntl.F_GETPIPE_SZ)' 'fcntl.ioctl(file, 2, bytes(4))' 'fcntl.ioctl(8, termios.FIONREAD, bytes(4))' \
-        'os.getpriority(os.PRIO_PROCESS, parent)' 'os.getsid(1)' 'os.readlink("/proc/self/ns/pid")' 'tcp.getsockopt(6, socket.TCP_SYNCNT)'; do
+        'os.getpriority(os.PRIO_PROCESS, parent)' 'os.getsid(1)' 'os.readlink("/proc/self/ns/pid")' 'tcp.getsockopt(6, socket.TCP_SYNCNT)' \
+        'socket.socket(socket.AF_UNIX).connect_ex("/etc/passwd")'; do
         guest "assert ($question) == answer; os.mkdir('asked'), step('end')" "$prelude
 os.write(8, b'unread')
 answer = $question"

@@ -32,7 +32,7 @@ pub const HOLD: u16 = 0x4d48;
 pub const HOLD_32_BIT: u16 = 0x4d33;
 /// The same for any other call of 32-bit code, if `int 0x80` may stand for CPUID. The tracer lets a real one run.
 pub const MAY_BE_CPUID: u16 = 0x4d43;
-/// The same for a call with a relative timeout, of which the tracer only notes the deadline.
+/// The same for a wait that the tracer only watches, and whose deadline it notes.
 pub const NOTE_DEADLINE: u16 = 0x4d57;
 
 /// The threads of a loan.

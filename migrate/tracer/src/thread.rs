@@ -12,9 +12,8 @@ use crate::calls::{Calls, EINTR, is_restart};
 use crate::park::Saved;
 use crate::{Answer, Call, Cpuid, Event, Restart};
 
-/// The signals that an instruction causes before it has an effect, and afterwards.
+/// The signals that an instruction causes before it has an effect.
 const FAULTS: [i32; 4] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE];
-const TRAPS: [i32; 2] = [libc::SIGTRAP, libc::SIGSYS];
 const OPENING_CALLS: [i64; 4] = [libc::SYS_open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_creat];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -74,6 +73,10 @@ pub(crate) struct Thread {
     pub(crate) owes_stop: bool,
     /// The result of its current call is to be reported.
     pub(crate) is_watched: bool,
+    /// Its process has had other threads.
+    pub(crate) has_siblings: bool,
+    /// It waits in a call that would fail with `EINTR`, and without a stop, if a sibling took the ignored signal that has woken it.
+    pub(crate) is_exposed: bool,
     /// It was seized without a record, and has not stopped since.
     pub(crate) is_new: bool,
     /// The state that it lacks.
@@ -97,7 +100,7 @@ impl Thread {
         if self.needs_interrupt() {
             sys::interrupt(tid)?;
         }
-        let needs_stop = self.parked.is_none() && (self.is_watched || self.calls.needs_stop());
+        let needs_stop = self.parked.is_none() && (self.is_watched || self.is_exposed || self.calls.needs_stop());
         if needs_stop { sys::deliver_and_resume_to_syscall(tid, signal) } else { sys::resume(tid, signal) }
     }
 
@@ -186,7 +189,7 @@ impl Thread {
             // The instruction faults again.
             return self.resume(tid, 0);
         }
-        if info.code > 0 && (FAULTS.contains(&signal) || TRAPS.contains(&signal)) {
+        if info.code > 0 && (FAULTS.contains(&signal) || signal == libc::SIGSYS) {
             info.code = libc::SI_TKILL;
             sys::set_signal_info(tid, info)?;
         }
@@ -237,6 +240,7 @@ impl Thread {
                 }
                 let call = Call::of(&now);
                 self.calls.note(tid, call)?;
+                self.is_exposed = self.has_siblings && is_never_restarted(&call);
                 match data {
                     NOTE_DEADLINE | MAY_BE_CPUID => self.resume(tid, 0)?,
                     _ if self.is_wanted => self.answer(tid, Question::Call(None), Answer::Interrupt(Restart::Always))?,
@@ -248,7 +252,9 @@ impl Thread {
                 sys::resume(tid, 0)?;
             }
             Stop::Syscall => {
-                if self.calls.at_call(tid)? && std::mem::take(&mut self.is_watched) {
+                let is_exit = self.calls.at_call(tid)?;
+                self.owes_stop |= std::mem::take(&mut self.is_exposed) && sys::registers(tid)?.rax.cast_signed() == EINTR;
+                if is_exit && std::mem::take(&mut self.is_watched) {
                     let result = sys::registers(tid)?.rax.cast_signed();
                     return if is_restart(result) {
                         self.ask(Question::Other, Event::Interrupted)
@@ -261,6 +267,15 @@ impl Thread {
             Stop::Event { .. } | Stop::Signal(_) | Stop::Ended(_) => self.resume(tid, 0)?,
         }
         Ok(None)
+    }
+}
+
+/// A wait with a mask of its own is left out: at each repetition it would find the signal that only this mask lets through.
+fn is_never_restarted(call: &Call) -> bool {
+    match call.number {
+        libc::SYS_epoll_wait | libc::SYS_rt_sigtimedwait | libc::SYS_io_getevents => true,
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => call.arguments[4] == 0,
+        _ => false,
     }
 }
 

@@ -68,12 +68,21 @@ impl Tracer {
     pub fn seize(&mut self, processes: &[i32], parked: &Parked) -> io::Result<()> {
         for pid in processes {
             let awaits_stop = self.note_stop(*pid);
-            for tid in procfs::threads(*pid).unwrap_or_default() {
+            let tids = procfs::threads(*pid).unwrap_or_default();
+            let has_siblings = tids.len() > 1;
+            for tid in tids {
                 let parked = parked.0.get(&tid).copied();
                 let calls = parked.map(|saved| saved.calls).unwrap_or_default();
                 self.threads.insert(
                     tid,
-                    Thread { calls, parked, is_new: parked.is_none(), awaits_leader: awaits_stop && tid != *pid, ..Thread::default() },
+                    Thread {
+                        calls,
+                        parked,
+                        has_siblings,
+                        is_new: parked.is_none(),
+                        awaits_leader: awaits_stop && tid != *pid,
+                        ..Thread::default()
+                    },
                 );
                 self.attach(tid).map_err(|error| io::Error::new(error.kind(), format!("cannot trace thread {tid}: {error}")))?;
             }
@@ -344,8 +353,9 @@ impl Tracer {
             Stop::Event { event: event @ (libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE), .. } => {
                 let child = sys::event_message(tid)? as i32;
                 thread.is_watched = false;
+                thread.has_siblings |= event == libc::PTRACE_EVENT_CLONE;
                 let asked = thread.ask(Question::Other, Event::Forked(child));
-                self.adopt(tid, child, event == libc::PTRACE_EVENT_VFORK).and(asked)
+                self.adopt(tid, child, event).and(asked)
             }
             Stop::Event { event: libc::PTRACE_EVENT_VFORK_DONE, .. } => {
                 thread.resume(tid, 0)?;
@@ -377,9 +387,11 @@ impl Tracer {
     }
 
     /// Adds a new thread or process to the holds of its creator. It may have run already, created others, or ended.
-    fn adopt(&mut self, creator: i32, child: i32, blocks_creator: bool) -> io::Result<()> {
+    fn adopt(&mut self, creator: i32, child: i32, event: i32) -> io::Result<()> {
         if sys::peek(child).is_ok() {
-            self.threads.entry(child).or_default().blocks = blocks_creator.then_some(creator);
+            let thread = self.threads.entry(child).or_default();
+            thread.blocks = (event == libc::PTRACE_EVENT_VFORK).then_some(creator);
+            thread.has_siblings |= event == libc::PTRACE_EVENT_CLONE;
         }
         let mut new = Vec::new();
         for hold in self.holds.values_mut().filter(|hold| hold.grows && hold.threads.contains(&creator)) {

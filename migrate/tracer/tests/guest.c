@@ -146,6 +146,19 @@ static void *ignored_by_waiter(void *index) {
     return 0;
 }
 
+// The kernel wakes the main thread, and another one often takes the signal.
+static void *take_signals(void *index) {
+    const sigset_t only = {{1 << (SIGWINCH - 1)}};
+    while (!is_done()) sigprocmask(SIG_SETMASK, &only, 0), kill(getpid(), SIGWINCH), sigprocmask(SIG_SETMASK, &(sigset_t){0}, 0), usleep(200);
+    return 0;
+}
+static void taken_by_sibling(void) {
+    int poller = epoll_create1(0);
+    pthread_t thread;
+    CHECK(!pthread_create(&thread, 0, take_signals, 0));
+    while (!is_done()) CHECK(!epoll_wait(poller, &(struct epoll_event){0}, 1, 10));
+}
+
 static void *execute(void *unused) { return execl("/bin/true", "true", NULL), CHECK(0), unused; }
 // The tracer creates a file for each thread ID before the thread runs.
 static void *announced(void *unused) {
@@ -258,6 +271,7 @@ int main(int count, char **arguments) {
     else if (!strcmp(test, "masks")) masks();
     else if (!strcmp(test, "ignored")) CHECK(!pipe(transfer)), in_threads(ignored, 4);
     else if (!strcmp(test, "ignored_by_waiter")) in_threads(ignored_by_waiter, 2);
+    else if (!strcmp(test, "taken_by_sibling")) taken_by_sibling();
     else if (!strcmp(test, "births")) births();
     else if (!strcmp(test, "undone")) in_threads(undone, 2);
     else if (!strcmp(test, "stops")) stops();

@@ -235,4 +235,4 @@ macro_rules! guests {
     )+};
 }
 
-guests!(calls, waits, sockets, put_back, wakeups, masks, ignored, ignored_by_waiter, births, undone, stops, sequences);
+guests!(calls, waits, sockets, put_back, wakeups, masks, ignored, ignored_by_waiter, taken_by_sibling, births, undone, stops, sequences);

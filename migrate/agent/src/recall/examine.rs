@@ -137,7 +137,8 @@ pub(super) fn socket_name(tid: i32, address: u64, length: u64) -> Option<Name> {
     Name::parse(bytes.get(..count)?)
 }
 
-/// connect(2). It runs if there is no socket at the path, or one by which the agent relays to home.
+/// connect(2). It runs if there is nothing at the path, or a socket by which the agent relays to home. For any other file FUSE would skip the
+/// check of permissions.
 pub(super) fn connection(tid: i32, address: u64, length: u64) -> Option<String> {
     let name = socket_name(tid, address, length)?;
     let Name::Path(path) = &name else { return Some(name.to_string()) };
@@ -147,7 +148,7 @@ pub(super) fn connection(tid: i32, address: u64, length: u64) -> Option<String> 
         _ => Path::new(&format!("/proc/{tid}/cwd")).join(path),
     };
     let may_run = match fs::metadata(place) {
-        Ok(found) => !found.file_type().is_socket() || fs::metadata(WORKSHOP).is_ok_and(|workshop| workshop.dev() == found.dev()),
+        Ok(found) => found.file_type().is_socket() && fs::metadata(WORKSHOP).is_ok_and(|workshop| workshop.dev() == found.dev()),
         Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
     };
     (!may_run).then(|| name.to_string())

@@ -10,7 +10,7 @@
 //!
 //! [`supervisor`] traces the guest, and gets the calls that its seccomp filter holds ([`program`]). [`special`] gets those that open a FIFO or device in
 //! a served directory. Signals to processes outside the guest are held, too, but served by home ([`kills`]). [`starts`] and [`positions`]
-//! prepare calls that then run here, [`forks`] gets new IDs from home, [`status`] corrects results, and [`cpuid`] hides features. A [core dump](cores) is a recall, too.
+//! prepare calls that then run here, [`forks`] gets new IDs from home, [`status`] corrects results, and [`cpuid`] hides features. Some [`endings`] are recalls, too.
 //! A guest that is at home is never recalled;
 //! [`anchors`] keeps it there while it holds something that only home has.
 //!
@@ -21,10 +21,10 @@
 pub(crate) mod anchors;
 mod backlog;
 mod births;
-mod cores;
 mod cpuid;
 pub(crate) mod departure;
 mod descriptors;
+mod endings;
 pub(crate) mod examine;
 mod fifos;
 pub(crate) mod forks;

@@ -21,8 +21,8 @@ use nix::sched::{CloneFlags, setns};
 
 use super::backlog::Waiting;
 use super::births::Births;
-use super::cores::Cores;
 use super::descriptors::{self, Verdict};
+use super::endings::Endings;
 use super::forks::Forks;
 use super::kernel_files::Need;
 use super::kills::{Forwarder, is_of_guest};
@@ -87,7 +87,7 @@ fn serve(setup: &Setup, surroundings: &Surroundings, helpers: Helpers, checks_pa
         let (semaphores, server) = memory.map(|ends| ends.into_server(notifier)).unzip();
         server.into_iter().for_each(|server| drop(scope.spawn(server)));
         let paths = checks_paths.then(kernel_files::Lookups::default);
-        let sorter = Sorter { has_network, cores: (!is_home).then(Cores::default), paths, semaphores, signals, files, others };
+        let sorter = Sorter { has_network, endings: (!is_home).then(Endings::default), paths, semaphores, signals, files, others };
         let tracer = std::thread::Builder::new().name(guest_tracer::NAME.into());
         tracer.spawn_scoped(scope, move || exit(tracing::run(requests, notifier, &jobs, forks, sorter)))?;
         drop(ready);
@@ -158,7 +158,7 @@ impl FileWork {
 struct Sorter {
     has_network: bool,
     /// `None` at home.
-    cores: Option<Cores>,
+    endings: Option<Endings>,
     paths: Option<kernel_files::Lookups>,
     semaphores: Option<server::Queue>,
     signals: Sender<Held>,
@@ -173,6 +173,7 @@ impl Judge for Sorter {
             _ if self.semaphores.as_ref().is_some_and(|semaphores| semaphores.take(call)) => return None,
             _ if buffers::touches_values(call.tid, number, &call.arguments) => &self.others,
             Decision::Recall => &self.others,
+            Decision::Exit => return Some(before_end(call.tid, self.endings.as_mut().and_then(|endings| endings.of_exit(call.tid)))),
             Decision::Descriptor if descriptors::may_run_at_once(call) => return Some(Answer::Continue),
             _ if number == libc::SYS_lseek && !positions::is_served(call) => return Some(Answer::Continue),
             Decision::Process(index) if is_or_was_own(call.arguments[index] as i32, births) => return Some(Answer::Continue),
@@ -209,9 +210,13 @@ impl Judge for Sorter {
     }
 
     fn on_signal(&mut self, tid: i32, signal: i32) -> Answer {
-        let held = self.cores.as_mut().and_then(|cores| cores.as_recall(tid, signal));
-        if held.is_some_and(|held| register::add(tid, held, libc::EIO).is_ok()) { Answer::Suspend } else { Answer::Continue }
+        before_end(tid, self.endings.as_mut().and_then(|endings| endings.of_signal(tid, signal)))
     }
+}
+
+/// After a failed recall the C library repeats _exit(2).
+fn before_end(tid: i32, recall: Option<HeldCall>) -> Answer {
+    if recall.is_some_and(|held| register::add(tid, held, libc::EIO).is_ok()) { Answer::Suspend } else { Answer::Continue }
 }
 
 /// Whether a PID is invalid, or that of a process or thread of the guest, which may have ended.
@@ -233,7 +238,7 @@ pub(crate) fn answer(notifier: &Notifier, call: &Held, has_network: bool) {
     }
     let object = match calls::decide(call.number, &call.arguments, has_network) {
         Decision::Run if cpuid::maps_code(call) => return notifier.answer(call, Answer::Watch),
-        Decision::Run | Decision::Listen | Decision::Signal => return notifier.run(call),
+        Decision::Run | Decision::Listen | Decision::Signal | Decision::Exit => return notifier.run(call),
         Decision::Recall | Decision::Socket | Decision::Clone => Some(String::new()),
         Decision::Process(index) => Some(format!("process {}", call.arguments[index] as i32)),
         Decision::Descriptor => match descriptors::judge(call) {

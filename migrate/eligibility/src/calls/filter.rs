@@ -186,7 +186,7 @@ pub fn with_family_calls(program: &[u8]) -> Vec<u8> {
     by_architecture(compat).into_iter().flat_map(bytes).chain(with_calls(program, &FAMILY_CALLS.map(|(number, _)| number))).collect()
 }
 
-/// Makes `program` show the tracer each wait with a relative timeout. It must hold none of these calls.
+/// Makes `program` show the tracer each wait with a relative timeout, and each that the kernel never restarts. It must hold none of these calls.
 #[must_use]
 pub fn with_deadlines(program: &[u8]) -> Vec<u8> {
     let milliseconds =
@@ -195,17 +195,18 @@ pub fn with_deadlines(program: &[u8]) -> Vec<u8> {
         let upper = Instruction(LOAD, 0, 0, load(index).3 + 4);
         vec![load(index), Instruction(IF_EQUAL, 0, 2, 0), upper, Instruction(IF_EQUAL, 1, 0, 0), NOTE_DEADLINE]
     };
+    let unless_zero = |index| vec![load(index), Instruction(IF_EQUAL, 1, 0, 0), NOTE_DEADLINE];
     let is_wait = Instruction(IF_EQUAL, 0, pointer(3).len() as u8, libc::FUTEX_WAIT as u32);
     let waits = [
         (libc::SYS_futex, [vec![load(1), Instruction(AND, 0, 0, libc::FUTEX_CMD_MASK.cast_unsigned()), is_wait], pointer(3)].concat()),
         (libc::SYS_poll, milliseconds(2)),
-        (libc::SYS_epoll_wait, milliseconds(3)),
-        (libc::SYS_epoll_pwait, milliseconds(3)),
-        (libc::SYS_epoll_pwait2, pointer(3)),
+        (libc::SYS_epoll_wait, unless_zero(3)),
+        (libc::SYS_epoll_pwait, unless_zero(3)),
+        (libc::SYS_epoll_pwait2, vec![NOTE_DEADLINE]),
         (libc::SYS_nanosleep, vec![NOTE_DEADLINE]),
         (libc::SYS_clock_nanosleep, vec![load(1), Instruction(IF_ANY_BIT, 1, 0, libc::TIMER_ABSTIME as u32), NOTE_DEADLINE]),
-        (libc::SYS_rt_sigtimedwait, pointer(2)),
-        (libc::SYS_io_getevents, pointer(4)),
+        (libc::SYS_rt_sigtimedwait, vec![NOTE_DEADLINE]),
+        (libc::SYS_io_getevents, vec![NOTE_DEADLINE]),
     ];
     prepend_native(waits.into_iter().flat_map(|(number, body)| if_call(number, body)).collect(), program)
 }
@@ -343,13 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn only_waits_with_a_relative_timeout_stop_for_their_deadline() {
+    fn only_waits_with_a_relative_timeout_or_without_a_restart_stop() {
         use libc::*;
         let (program, wait) = (with_deadlines(&away()), (FUTEX_WAIT | FUTEX_PRIVATE_FLAG).into());
         let stops = |(number, arguments): (i64, [i64; 6])| {
             mosix_sys::seccomp::evaluate(&program, NATIVE_ARCH, number as u32, arguments.map(i64::cast_unsigned)) == Some(NOTE_DEADLINE.3)
         };
         assert_eq!([1, 0, -1].map(|ms| stops((SYS_poll, [8, 1, ms, 0, 0, 0]))), [true, false, false]);
+        assert_eq!([1, 0, -1].map(|ms| stops((SYS_epoll_wait, [8, 8, 1, ms, 0, 0]))), [true, false, true]);
         let futexes = [(wait, 8), (wait, 1 << 32), (wait, 0), (FUTEX_WAKE.into(), 8), (FUTEX_WAIT_BITSET.into(), 8)];
         assert_eq!(futexes.map(|(kind, time)| stops((SYS_futex, [8, kind, 0, time, 0, 0]))), [true, true, false, false, false]);
         assert_eq!([0, TIMER_ABSTIME].map(|flags| stops((SYS_clock_nanosleep, [1, flags.into(), 8, 0, 0, 0]))), [true, false]);

@@ -104,6 +104,8 @@ pub enum Decision {
     MemoryLock,
     /// timer_settime(2): it runs unless it makes the timer periodic. No move could carry the overruns.
     Timer,
+    /// _exit(2) of one thread: it runs unless that is the main thread, and others remain.
+    Exit,
 }
 
 /// A row of [`TABLE`].

@@ -45,6 +45,7 @@ pub const TABLE: &[Call] = table! {
     when(Test::Is(1, &[libc::EPOLL_CTL_ADD as u32]), Decision::Descriptor) => { epoll_ctl = 233 }
     when(Test::Any, Decision::MemoryLock) => { mlock = 149, mlockall = 151 }
     when(Test::Any, Decision::Timer) => { timer_settime = 223 }
+    when(Test::Any, Decision::Exit) => { exit = 60 }
     // These name a process or thread, or with 0 their caller.
     when(Test::IsNot(0, 0), Decision::Process(0)) => {
         prlimit64 = 302, sched_getparam = 143, sched_setparam = 142, sched_getscheduler = 145, sched_setscheduler = 144, sched_getattr = 315,
@@ -68,7 +69,7 @@ pub const TABLE: &[Call] = table! {
 
     // Threads and processes of the guest.
     Local => {
-        clone = 56, fork = 57, vfork = 58, exit = 60, exit_group = 231, wait4 = 61, waitid = 247, getpid = 39, getppid = 110,
+        clone = 56, fork = 57, vfork = 58, exit_group = 231, wait4 = 61, waitid = 247, getpid = 39, getppid = 110,
         gettid = 186, set_tid_address = 218, set_robust_list = 273, futex = 202, rseq = 334, personality = 135, prctl = 157,
         arch_prctl = 158, restart_syscall = 219, pidfd_open = 434,
     }
