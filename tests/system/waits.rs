@@ -59,7 +59,13 @@ fn wait(file: &Path) -> Result<(), String> {
                 epoll.wait(&mut [EpollEvent::empty()], timeout).map(|count| count as i32).map_err(|error| format!("epoll_wait: {error}"))
             }),
             scope.spawn(move || (&read_from).read(&mut [0]).map(|count| count as i32).map_err(|error| format!("read: {error}"))),
-            scope.spawn(move || receiver.recv(&mut [0]).map(|count| count as i32).map_err(|error| format!("recv: {error}"))),
+            scope.spawn(move || {
+                // A process does not leave while it waits with the timeout of a socket, but it comes home.
+                while !file.with_extension("last").exists() {
+                    thread::sleep(Duration::from_millis(10));
+                }
+                receiver.recv(&mut [0]).map(|count| count as i32).map_err(|error| format!("recv: {error}"))
+            }),
         ];
         fs::write(file.with_extension("ready"), "").unwrap();
         while !file.with_extension("stop").exists() {
@@ -96,9 +102,11 @@ fn lab_moves_interrupt_no_wait_and_lose_no_datagram() {
     let argv = vec![std::env::current_exe().unwrap().into(), "--exact".into(), "waits::waits_program".into(), "--nocapture".into()];
     let mut child = bed.start(bed.program("waits", argv).env(FILE, &file));
     eventually("it waits", || if file.with_extension("ready").exists() { Ok(()) } else { Err("it does not".into()) });
-    for target in ["node2", "node3", "node1"] {
+    for target in ["node2", "node3"] {
         bed.must_move(child.pid(), target);
     }
+    fs::write(file.with_extension("last"), "").unwrap();
+    bed.must_move(child.pid(), "node1");
     fs::write(file.with_extension("stop"), "").unwrap();
     let status = bed::status(&mut child);
     assert_eq!(status.code(), Some(STATUS), "{}", fs::read_to_string(file.with_extension("bad")).unwrap_or_default());

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use libc::c_int;
 use mosix_sys::partial::current_call;
@@ -23,9 +24,12 @@ use crate::facts::{Fd, Group};
 #[must_use]
 pub fn unfinished_call(pids: impl IntoIterator<Item = i32>) -> Option<String> {
     pids.into_iter().find_map(|pid| {
-        let (number, harm) = calls_of(pid).find_map(|(number, arguments)| match () {
-            () if is_shortened(pid, number, arguments) => Some((number, "which a move would end early")),
-            () => has_hidden_timeout(pid, number, arguments[0] as c_int).then_some((number, "whose timeout would begin again in a move")),
+        let (number, harm) = procfs::threads(pid).ok()?.into_iter().find_map(|tid| match current_call(tid)? {
+            (number, arguments) if is_shortened(pid, number, arguments) => Some((number, "which a move would end early")),
+            (number, [fd, ..]) if has_hidden_timeout(pid, number, fd as c_int) && sleeps_on(tid) => {
+                Some((number, "whose timeout would begin again in a move"))
+            }
+            _ => None,
         })?;
         let (pid, call) = (procfs::innermost_pid(pid).unwrap_or(pid), calls::name(number as u32));
         Some(format!("process {pid} waits in {call}, {harm}: try again when the call has returned"))
@@ -89,6 +93,18 @@ fn has_hidden_timeout(pid: i32, number: i64, fd: c_int) -> bool {
     let is_timed =
         || terminal_setting(pid, fd, SpecialCharacterIndices::VMIN) == 0 && terminal_setting(pid, fd, SpecialCharacterIndices::VTIME) > 0;
     timeout_of_socket(pid, number, fd).is_some() || [libc::SYS_read, libc::SYS_readv].contains(&number) && is_timed()
+}
+
+/// Whether a thread does not run for as long as a downtime may take. A shorter wait may begin again: busy clients are nearly always in one.
+fn sleeps_on(tid: i32) -> bool {
+    const STEP: Duration = Duration::from_millis(5);
+    const STEPS: u32 = 20;
+    let runs = || procfs::leader_text(tid, "schedstat").ok();
+    let before = runs();
+    (0..STEPS).all(|_| {
+        std::thread::sleep(STEP);
+        runs() == before
+    })
 }
 
 fn has_control_buffer(pid: i32, header: u64) -> bool {
