@@ -191,8 +191,8 @@ async fn watch(node: Rc<Node>, pid: i32, child: Option<Child>) {
     if let Ok(process) = sys::process_descriptor(pid) {
         let _ = process.readable().await;
     }
-    if let Some(mut child) = child {
-        let _ = child.try_wait();
+    if let Some(status) = child.and_then(|mut child| child.try_wait().ok()?).filter(|status| !status.success()) {
+        tracing::warn!(pid, "a mosix-shim has ended with {status}");
     }
     clean_up(&node, pid, namespace.is_some_and(|namespace| namespace.has_ended()));
 }
