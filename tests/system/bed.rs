@@ -330,7 +330,8 @@ impl Bed {
 
     /// The last of the records since there were `known` says that a copy is, or may be, the body.
     pub(crate) fn was_committed(&self, known: usize) -> bool {
-        self.commit_records().get(known..).and_then(<[String]>::last).is_some_and(|line| !line.contains("Aborted"))
+        // The previous move can be answered before it is done.
+        self.commit_records().iter().skip(known).rfind(|line| !line.contains("Done")).is_some_and(|line| !line.contains("Aborted"))
     }
 
     /// Nothing that belongs to a move is left on any node. Waits for what is still on its way out.

@@ -88,7 +88,8 @@ fn run(function: &str, older_node: &str) {
         return println!("skipped: this CPU has no AVX2 that a node could lack");
     }
     let (nodes, lacks) = (if function == "hidden" { 3 } else { 2 }, if function == "loaded" { "\"avx2\", \"xsavec\"" } else { "\"avx2\"" });
-    let Some(bed) = Bed::boot_with(function, nodes, false, &[&format!("{older_node}:node.cpu_without=[{lacks}]")]) else { return };
+    let settings = [format!("{older_node}:node.cpu_without=[{lacks}]"), format!("moving.cpu_clocks={}", function != "filtered")];
+    let Some(bed) = Bed::boot_with(function, nodes, false, &settings.each_ref().map(String::as_str)) else { return };
     let script = ["cat >asker.c <<'END'\n", include_str!("cpus.c"), "END\n", include_str!("cpus.sh")].concat();
     Scenario::start(&bed, function, &script, &[function]).finish();
 }

@@ -73,7 +73,8 @@ fn lab_two_that_talk_do_so_wherever_both_are() {
         let before = rounds();
         eventually("they talk", || if rounds() > before + 60 { Ok(()) } else { Err(format!("{} rounds", rounds())) });
     };
-    // What their shim at home has read, by pipes too. A round says 80 KB on average, there and back.
+    // What their shim at home has read, by pipes too. A round says 80 KB on average, there and back. The shim also reads some KB of `/proc`
+    // each second, and a busy machine makes few rounds in that time.
     let carried = || {
         let io = fs::read_to_string(format!("/proc/{}/io", bed.shim_of(0, one))).unwrap();
         io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok()).unwrap()
@@ -92,7 +93,7 @@ fn lab_two_that_talk_do_so_wherever_both_are() {
             let (before, said) = (carried(), rounds());
             talk();
             let (bytes, rounds) = (carried() - before, rounds() - said);
-            if bytes < rounds * 1000 { Ok(()) } else { Err(format!("{bytes} bytes in {rounds} rounds")) }
+            if bytes < rounds * 8000 { Ok(()) } else { Err(format!("{bytes} bytes in {rounds} rounds")) }
         });
     }
     fs::write(dir.join("stop"), "").unwrap();

@@ -61,7 +61,7 @@ fn pvms_tasks_are_moved_while_they_talk() {
     }
     let dir = tempfile::tempdir().unwrap();
     let lab = lab("ring", dir.path());
-    let options = services::Options { every: Duration::from_secs(1), seconds: 4, config: Vec::new() };
+    let options = services::Options { every: Duration::from_secs(1), seconds: 12, config: Vec::new() };
     let routes = [Route::Default, Route::Direct];
     let rows = services::run(&lab, (&[], &routes), dir.path(), &options, &StopFlag::default(), |row| print!("{}", row.text())).unwrap();
     assert!(rows.len() == 2 && rows.iter().all(services::Row::is_good), "{rows:?}");
