@@ -73,11 +73,10 @@ fn lab_two_that_talk_do_so_wherever_both_are() {
         let before = rounds();
         eventually("they talk", || if rounds() > before + 60 { Ok(()) } else { Err(format!("{} rounds", rounds())) });
     };
-    // What their shim at home has read, by pipes too. A round says 80 KB on average, there and back. The shim also reads some KB of `/proc`
-    // each second, and a busy machine makes few rounds in that time.
+    // What their shim at home has written to pipes; its reads would include those of `/proc`. A round says 80 KB on average, there and back.
     let carried = || {
         let io = fs::read_to_string(format!("/proc/{}/io", bed.shim_of(0, one))).unwrap();
-        io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok()).unwrap()
+        io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
     };
     // Before, they may still be closing what they do not need.
     talk();
@@ -87,13 +86,18 @@ fn lab_two_that_talk_do_so_wherever_both_are() {
         bed.must_move(pid, target);
         talk();
     }
+    let measure = || {
+        let (before, said) = (carried(), rounds());
+        talk();
+        (carried() - before, rounds() - said)
+    };
+    let (bytes, relayed_rounds) = measure();
+    assert!(bytes > relayed_rounds * 10_000, "home relays for the one that is there, but {bytes} bytes in {relayed_rounds} rounds");
     for target in ["node3", "node2"] {
         bed.must_move(other, target);
         eventually("home carries nothing of it", || {
-            let (before, said) = (carried(), rounds());
-            talk();
-            let (bytes, rounds) = (carried() - before, rounds() - said);
-            if bytes < rounds * 8000 { Ok(()) } else { Err(format!("{bytes} bytes in {rounds} rounds")) }
+            let (bytes, rounds) = measure();
+            if bytes < rounds * 1000 { Ok(()) } else { Err(format!("{bytes} bytes in {rounds} rounds")) }
         });
     }
     fs::write(dir.join("stop"), "").unwrap();
