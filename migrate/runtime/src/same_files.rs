@@ -11,9 +11,12 @@
 //! ```
 
 mod contents;
+mod preload;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::thread::Builder;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
@@ -36,6 +39,10 @@ use crate::shared_connections::{self, Connection};
 
 /// Maximum number of files in one answer.
 const MAX_MISMATCHES: usize = 16;
+
+/// A served file takes round trips, so many files are looked at by up to so many threads, each with at least so many files.
+const MAX_THREADS: usize = 16;
+const MIN_FILES_PER_THREAD: usize = 12;
 
 /// The kernel dates files by a clock whose steps are shorter than this.
 const CLOCK_STEP: Duration = Duration::from_millis(20);
@@ -198,7 +205,7 @@ fn really_missing(mismatches: Vec<Mismatch>, files: Vec<NamedFile>, asked: Syste
 
 /// Tells a member which of these files are missing or different here. If `agent` is given, they are looked up in its guest's mount namespace,
 /// which also fills the kernel's caches for the guest.
-/// The proofs of those mapped files follow that have another version here.
+/// The proofs of those mapped files follow that have another version here. Then the mapped files are read for the restore.
 ///
 /// # Errors
 /// A helper thread fails, or an answer cannot be sent.
@@ -208,38 +215,61 @@ pub async fn compare(
     files: Vec<(NamedFile, Option<FileVersion>)>,
     agent: Option<i32>,
 ) -> Result<()> {
-    let (findings, paths) = spawn_blocking(move || look_up(files, &root_of(agent))).await?;
+    let root = root_of(agent);
+    let mut mapped: Vec<PathBuf> = files.iter().filter(|(_, version)| version.is_some()).map(|(file, _)| file.path_below(&root)).collect();
+    let (findings, paths) = spawn_blocking(move || look_up(files, &root)).await??;
+    if !findings.mismatches.is_empty() {
+        mapped.clear();
+    }
     frame::write_frame(&mut stream, &findings).await?;
     if !paths.is_empty() {
         let prover = Prover::new(&node.config.state_dir);
         let proofs = spawn_blocking(move || paths.iter().map(|path| prover.prove(path)).collect::<Vec<_>>()).await?;
         frame::write_frame(&mut stream, &proofs).await?;
     }
-    Ok(stream.shutdown().await?)
+    stream.shutdown().await?;
+    Ok(spawn_blocking(move || in_parallel(&mapped, |path| preload::read(path)).map(drop)).await??)
+}
+
+/// The results are in the order of the `files`.
+fn in_parallel<T: Sync, R: Send>(files: &[T], work: impl Fn(&T) -> R + Sync) -> io::Result<Vec<R>> {
+    let mut parts = files.chunks(files.len().div_ceil(MAX_THREADS).max(MIN_FILES_PER_THREAD));
+    let (own, run) = (parts.next().unwrap_or_default(), |part: &[T]| part.iter().map(&work).collect::<Vec<_>>());
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = parts.map(|part| Builder::new().spawn_scoped(scope, move || run(part))).collect::<io::Result<_>>()?;
+        let mut all = run(own);
+        for thread in threads {
+            all.extend(thread.join().map_err(|_| io::Error::other("a thread that looks at files panicked"))?);
+        }
+        Ok(all)
+    })
 }
 
 /// Returns the paths of the doubtful files, too.
-fn look_up(files: Vec<(NamedFile, Option<FileVersion>)>, root: &str) -> (Findings, Vec<PathBuf>) {
+fn look_up(files: Vec<(NamedFile, Option<FileVersion>)>, root: &str) -> io::Result<(Findings, Vec<PathBuf>)> {
+    let found = in_parallel(&files, |(file, theirs)| match file.objection_below(root) {
+        Some(_) if is_private(&file.path_below(root)) => Ok(false),
+        Some(why) => Err(why),
+        None => Ok(theirs.is_some() && version(&file.path_below(root)) != *theirs),
+    })?;
     let (mut findings, mut paths) = (Findings::default(), Vec::new());
-    for (at, (file, theirs)) in files.into_iter().enumerate() {
-        let path = file.path_below(root);
-        match file.objection_below(root) {
-            Some(_) if is_private(&path) => {}
-            Some(_) if findings.mismatches.len() == MAX_MISMATCHES => break,
-            Some(why) => findings.mismatches.push(Mismatch { path: file.path, why }),
-            None if theirs.is_some() && version(&path) != theirs => {
+    for (at, ((file, _), is_doubtful)) in files.into_iter().zip(found).enumerate() {
+        match is_doubtful {
+            Err(_) if findings.mismatches.len() == MAX_MISMATCHES => break,
+            Err(why) => findings.mismatches.push(Mismatch { path: file.path, why }),
+            Ok(true) => {
                 findings.doubtful.push(at);
-                paths.push(path);
+                paths.push(file.path_below(root));
             }
-            None => {}
+            Ok(false) => {}
         }
     }
-    (findings, paths)
+    Ok((findings, paths))
 }
 
 /// Whether a file server refuses root, as with `root_squash`. The restore opens such a file as its user.
 fn is_private(path: &Path) -> bool {
-    path.metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    path.metadata().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Root directory of an agent's guest; empty for that of this shim.
@@ -250,6 +280,14 @@ fn root_of(agent: Option<i32>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn results_keep_the_order_of_their_files() {
+        for count in [0, 1, 13, 1000] {
+            let files: Vec<usize> = (0..count).collect();
+            assert_eq!(in_parallel(&files, |file| *file).unwrap(), files);
+        }
+    }
 
     #[test]
     fn a_file_that_is_missing_on_both_nodes_is_ignored() {
