@@ -343,16 +343,25 @@ senders_in_handlers() {
 #include <stdio.h>
 #include <unistd.h>
 void note(int signal, siginfo_t *info, void *context) { dprintf(9, "%d %d\n", info->si_code, info->si_pid); }
-int main(void) {
+int main(int count, char **arguments) {
+    siginfo_t info = {0};
+    sigset_t set = {1 << (SIGINT - 1)};
+    if (arguments[1][0] == 'w' && !sigprocmask(SIG_BLOCK, &set, 0))
+        do note(0, &info, 0);
+        while (sigwaitinfo(&set, &info) > 0);
     sigaction(SIGINT, &(struct sigaction){.sa_sigaction = note, .sa_flags = SA_SIGINFO}, 0);
     for (note(0, &(siginfo_t){0}, 0);;) pause();
 }
 END
+    for way in handles waits; do hears_senders; done
+}
+
+hears_senders() {
     python_job "
 import pty
 reader, writer = os.pipe()
 child, terminal = pty.fork()
-child or (os.close(reader), os.dup2(writer, 9), os.execl('handler', 'handler'))
+child or (os.close(reader), os.dup2(writer, 9), os.execl('handler', 'handler', '$way'))
 heard = os.fdopen(reader).readline
 heard()" "
 os.write(terminal, b'\3')

@@ -109,6 +109,11 @@ impl SigInfo {
         unsafe { std::mem::transmute(self) }
     }
 
+    /// A signal without a value, from a process of root.
+    pub fn sent(signo: i32, code: i32, pid: i32) -> SigInfo {
+        SigInfo { code, pid, ..SigInfo::queued(signo, 0) }
+    }
+
     /// A signal as `sigqueue()` would send it from this process.
     pub fn queued(signo: i32, value: u64) -> SigInfo {
         let pid = std::process::id() as i32;

@@ -75,7 +75,8 @@ pub(crate) struct Thread {
     pub(crate) is_watched: bool,
     /// Its process has had other threads.
     pub(crate) has_siblings: bool,
-    /// It waits in a call that would fail with `EINTR`, and without a stop, if a sibling took the ignored signal that has woken it.
+    /// It waits in a call that would fail with `EINTR`, and without a stop, if a sibling took the ignored signal that has woken it. Or
+    /// its call stores the sender of a signal.
     pub(crate) is_exposed: bool,
     /// It was seized without a record, and has not stopped since.
     pub(crate) is_new: bool,
@@ -240,7 +241,7 @@ impl Thread {
                 }
                 let call = Call::of(&now);
                 self.calls.note(tid, call)?;
-                self.is_exposed = self.has_siblings && is_never_restarted(&call);
+                self.is_exposed = self.has_siblings && is_never_restarted(&call) || place_of_info(&call).is_some();
                 match data {
                     NOTE_DEADLINE | MAY_BE_CPUID => self.resume(tid, 0)?,
                     _ if self.is_wanted => self.answer(tid, Question::Call(None), Answer::Interrupt(Restart::Always))?,
@@ -277,6 +278,11 @@ fn is_never_restarted(call: &Call) -> bool {
         libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => call.arguments[4] == 0,
         _ => false,
     }
+}
+
+/// The address at which sigwaitinfo(2) is to describe a signal.
+pub(crate) fn place_of_info(call: &Call) -> Option<u64> {
+    Some(call.arguments[1]).filter(|address| call.number == libc::SYS_rt_sigtimedwait && *address != 0)
 }
 
 pub(crate) fn status(tid: i32) -> io::Result<String> {

@@ -6,13 +6,13 @@ use std::marker::PhantomData;
 
 use mosix_sys::guest_tracer::{Catch, Scope};
 use mosix_sys::procfs;
-use mosix_sys::sys::{self, Stop};
+use mosix_sys::sys::{self, SigInfo, Stop};
 use mosix_sys::tracee::ignore_gone;
 use mosix_sys::waits::Library;
 
 use crate::park::{Parked, Places, Saved};
-use crate::thread::{Ending, Question, State, Thread, is_caught, status};
-use crate::{Answer, Cpuid, Event, undo};
+use crate::thread::{Ending, Question, State, Thread, is_caught, place_of_info, status};
+use crate::{Answer, Call, Cpuid, Event, undo};
 
 /// Without `EXITKILL`, the calls that the filter stops would fail after a crash of the tracer.
 const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
@@ -28,6 +28,9 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESECCOMP
 /// Names a hold, from [`Tracer::hold`] to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HoldId(u64);
+
+/// By signal: the PID and the user in whose name init has last sent it.
+type Senders = BTreeMap<i32, (i32, u32)>;
 
 /// Threads that somebody wants to have stopped. Holds can overlap, but only one at a time is granted a thread.
 #[derive(Debug)]
@@ -51,8 +54,7 @@ pub struct Tracer {
     overdue: BTreeSet<i32>,
     /// Processes with threads that wait for the main thread to take a `SIGSTOP`.
     stopping: BTreeSet<i32>,
-    /// By signal: the PID and the user in whose name init has last sent it.
-    senders: BTreeMap<i32, (i32, u32)>,
+    senders: Senders,
     cpuid: Option<Cpuid>,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
@@ -138,8 +140,8 @@ impl Tracer {
         if self.has_child(tid) { self.answer(tid, Answer::Continue) } else { self.remove(tid) }
     }
 
-    /// From now on this signal comes from that PID and user whenever PID 1 sends it by kill(2). That holds for handlers, but not for
-    /// sigwaitinfo(2) or signalfd(2), which cause no stop.
+    /// From now on this signal comes from that PID and user whenever PID 1 sends it by kill(2). That does not hold for
+    /// signalfd(2), which causes no stop.
     pub fn name_sender(&mut self, signal: i32, sender: (i32, u32)) {
         self.senders.insert(signal, sender);
     }
@@ -376,11 +378,15 @@ impl Tracer {
             }
             Stop::Signal(signal) => {
                 let mut info = sys::signal_info(tid)?;
-                if let Some(&(pid, uid)) = self.senders.get(&signal).filter(|_| (info.code, info.pid) == (libc::SI_USER, 1)) {
-                    info = info.from_sender(pid, uid);
+                if let Some(named) = with_sender(&self.senders, info) {
+                    info = named;
                     sys::set_signal_info(tid, info)?;
                 }
                 thread.ask(Question::Signal(signal), Event::Signal(info))
+            }
+            Stop::Syscall if thread.is_exposed && !self.senders.is_empty() => {
+                name_awaited_sender(&self.senders, tid)?;
+                thread.on_stop(tid, stop, self.cpuid)
             }
             _ => thread.on_stop(tid, stop, self.cpuid),
         }
@@ -417,6 +423,25 @@ impl Tracer {
         let Some(parent) = parent.filter(|parent| self.threads.contains_key(parent)).filter(ignores) else { return Ok(()) };
         self.repeat_waits(parent)
     }
+}
+
+/// `None` unless init has sent this signal for another.
+fn with_sender(senders: &Senders, info: SigInfo) -> Option<SigInfo> {
+    let (pid, uid) = *senders.get(&info.signo).filter(|_| (info.code, info.pid) == (libc::SI_USER, 1))?;
+    Some(info.from_sender(pid, uid))
+}
+
+/// Corrects what sigwaitinfo(2) has stored, if the thread is returning from that call with a signal.
+fn name_awaited_sender(senders: &Senders, tid: i32) -> io::Result<()> {
+    let registers = sys::registers(tid)?;
+    if let Some(place) = place_of_info(&Call::of(&registers)).filter(|_| registers.rax.cast_signed() > 0)
+        && let Some([signo, code, sender]) = sys::read_words(tid, place)
+        && let Some(named) = with_sender(senders, SigInfo::sent(signo as i32, code as i32, sender as i32))
+    {
+        // Another thread may have unmapped it.
+        let _ = sys::write_memory(tid, place, &named.to_bytes());
+    }
+    Ok(())
 }
 
 /// The threads of these processes and of their descendants.
