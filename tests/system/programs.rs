@@ -21,7 +21,7 @@ fn lab_musl_and_static_programs_start_away() {
         return println!("skipped: no musl-gcc, which `cargo xtask setup` installs");
     }
     let Some(bed) = Bed::boot("musl-start", 2, false) else { return };
-    run(&bed, &["started_away"]);
+    run(&bed, &["started_away", "clocks_in_libraries"]);
 }
 
 #[test]

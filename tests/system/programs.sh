@@ -45,6 +45,22 @@ END
     ends
 }
 
+# No patch reaches the library, which is mapped only after the program has started.
+clocks_in_libraries() {
+    musl-gcc -shared -fPIC -o libtimed.so -x c - <<<'long clock(void); long timed(void) { return clock(); }'
+    local wait='int mkdir(), access(), usleep(); void wait(void) { for (mkdir("done", 0777); access("end", 0);) usleep(10000); }'
+    musl-gcc -w -o linked -x c - -L. -ltimed -Wl,-rpath,"$here" <<<"$wait int main(void) { wait(); return timed() < 0; }"
+    musl-gcc -w -o loading -x c - <<<"$wait void *dlopen(); int main(void) { wait(); return !dlopen(\"./libtimed.so\", 1); }"
+    for program in linked loading; do
+        rm -rf done end
+        guest "os.execl('$program', '$program')"
+        creates done
+        await runs_on $pid node1
+        touch end
+        ends
+    done
+}
+
 # What PyTorch does, without its size. The name of the mapped file marks it as a training.
 loader='
 import mmap, multiprocessing, multiprocessing.reduction, os, sys, time

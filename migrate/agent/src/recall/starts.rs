@@ -34,7 +34,7 @@ impl Starts {
             && (is_privileged(call.tid)
                 || DEBUGGERS.iter().any(|name| program.ends_with(name))
                 || compiles_for_another_cpu(call.tid)
-                || terms::published().keeps_cpu_clocks && !has_loader(call.tid) && falling_clocks(call.tid).is_some()
+                || terms::published().keeps_cpu_clocks && !has_loader(call.tid) && may_read_clocks(call.tid)
                 || terms::code_beyond_baseline(call.tid, "exe".into()).is_some());
         if let Some(allowed) = terms::published().allowed.filter(|_| !is_home) {
             // After a failure the shim finds out what the program has chosen.
@@ -71,6 +71,11 @@ impl Starts {
 /// Spares the usual program a look at its file, which home would have to serve.
 fn has_loader(pid: i32) -> bool {
     mosix_sys::procfs::text(pid, "maps").is_ok_and(|maps| maps.contains("/ld-linux-x86-64.so.2"))
+}
+
+/// Home examines the libraries when they have been mapped.
+fn may_read_clocks(pid: i32) -> bool {
+    falling_clocks(pid).is_some() || cpu::Code::behind(pid, "exe".into()).is_some_and(|program| program.needs_libraries())
 }
 
 fn compiles_for_another_cpu(pid: i32) -> bool {

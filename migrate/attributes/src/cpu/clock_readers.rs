@@ -8,15 +8,15 @@ use std::fs::File;
 use std::io;
 
 use iced_x86::{Code as Opcode, Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic, OpAccess, Register};
-use object::read::elf::ElfFile64;
+use object::read::elf::{Dyn as _, ElfFile64, ProgramHeader as _};
 use object::{
     LittleEndian, Object as _, ObjectSection as _, ObjectSymbol as _, ObjectSymbolTable as _, ReadCache, RelocationTarget, SectionKind,
 };
 
 use super::code::{Cache, Code};
 
-/// Library functions that read a CPU clock.
-const READERS: [&str; 3] = ["clock", "getrusage", "times"];
+/// Library functions that read a CPU clock, or lead to any other code.
+const READERS: [&str; 5] = ["clock", "getrusage", "times", "dlopen", "dlsym"];
 /// Those that may, each with the test of its first argument.
 const SUSPECTS: [(&str, Test); 2] = [("clock_gettime", is_cpu_clock), ("syscall", |number| returns_cpu_time(number.into()))];
 /// The functions of the Go packages `syscall` and `golang.org/x/sys/unix` that return CPU times. Even a stripped program names them.
@@ -45,6 +45,18 @@ impl Code {
         static KNOWN: Cache<bool> = Cache::new();
         KNOWN.get(self, |file| Ok(Elf::parse(&ReadCache::new(file)).ok().and_then(|elf| may_read(&elf)).unwrap_or(true)))
     }
+
+    /// Whether this program needs another library than the C library, which its loader may have yet to map.
+    #[must_use]
+    pub fn needs_libraries(&self) -> bool {
+        static KNOWN: Cache<bool> = Cache::new();
+        KNOWN.get(self, |file| Ok(Elf::parse(&ReadCache::new(file)).is_ok_and(|elf| needed_libraries(&elf) > Some(1)))).unwrap_or(false)
+    }
+}
+
+fn needed_libraries(elf: &Elf<'_>) -> Option<usize> {
+    let entries = elf.elf_program_headers().iter().find_map(|segment| segment.dynamic(LittleEndian, elf.data()).ok()?)?;
+    Some(entries.iter().filter(|entry| entry.d_tag(LittleEndian) == object::elf::DT_NEEDED).count())
 }
 
 fn is_go(elf: &Elf<'_>) -> bool {
