@@ -58,6 +58,12 @@ my $rights = pack('Q', 1); my $rules = syscall(444, $rights, 8, 0);
 syscall(446, $rules, 0) == 0 or die; syscall(3, $rules); mkdir($ARGV[0]);
 sleep 1 while 1;
 ";
+/// The rules apply only to the thread that sets them.
+const IN_A_THREAD: &str = "
+use threads;
+threads->create(sub { my $rights = pack('Q', 1); my $rules = syscall(444, $rights, 8, 0);
+    syscall(446, $rules, 0) == 0 or die; syscall(3, $rules); mkdir($ARGV[0]); sleep 1 while 1 })->join;
+";
 /// Sets `no_new_privs` and `PR_SET_MDWE`, says so, and ends with what it has.
 const GUARDED: &str = r#"
 syscall(157, 38, 1, 0, 0, 0); syscall(157, 65, 1, 0, 0, 0); mkdir($ARGV[0]);
@@ -74,9 +80,12 @@ fn lab_who_has_restricted_itself_is_never_less_so() {
         |mark, script| bed.start(bed.program(mark, ["perl".as_ref(), "-e".as_ref(), script, done.as_os_str()].map(Into::into).into()));
     let sandboxed = start("sandboxed", SANDBOXED.as_ref());
     assert_stays(&bed, "sandboxed", sandboxed.pid(), "Landlock");
-    let launched = start("launched", LAUNCHED.as_ref());
-    eventually("it has restricted itself", || std::fs::remove_dir(&done).map_err(|error| error.to_string()));
-    bed.must_stay(launched.pid(), "node2", "Landlock");
+    let _launched = [("launched", LAUNCHED), ("in-a-thread", IN_A_THREAD)].map(|(mark, script)| {
+        let launched = start(mark, script.as_ref());
+        eventually("it has restricted itself", || std::fs::remove_dir(&done).map_err(|error| error.to_string()));
+        bed.must_stay(launched.pid(), "node2", "Landlock");
+        launched
+    });
     let mut guarded = start("guarded", GUARDED.as_ref());
     eventually("it has restricted itself", || if done.exists() { Ok(()) } else { Err("it has not".into()) });
     for target in ["node2", "node3", "node1"] {

@@ -19,7 +19,7 @@ use mosix_sys::procfs::{Stat, innermost_pid, number, text, threads};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::{HomeCpu, breakpoints};
-use crate::inside::{self, Inside};
+use crate::inside::Twins;
 use crate::oom::OwnScores;
 use crate::owners::{self, Owner, Survey};
 use crate::patch::mapping;
@@ -69,8 +69,6 @@ struct State {
     fitted: BTreeMap<i32, Fitted>,
     /// The processes as they are being copied, by pid on this node. What is set now does not reach the copy.
     leaving: Option<BTreeMap<i32, Vec<Attribute>>>,
-    /// What the processes have told of themselves, by pid on this node.
-    inside: BTreeMap<i32, Inside>,
     /// The [`layout`] of each process when it was examined.
     examined: BTreeMap<i32, Option<Layout>>,
     owners: Vec<Arc<dyn Owner>>,
@@ -96,14 +94,14 @@ fn layout(pid: i32) -> Option<Layout> {
 /// What came with a group's images.
 #[derive(Debug, Default)]
 pub struct Restored {
-    /// Threads on this node, with what only they themselves can set ([`own::set`]).
-    pub own: BTreeMap<i32, Vec<Attribute>>,
+    /// Threads on this node, with what only they themselves can set ([`own::set`]). Only jobs that an older release has saved have that.
+    own: BTreeMap<i32, Vec<Attribute>>,
     /// What the kernel refused.
     pub refused: Vec<String>,
 }
 
 impl Restored {
-    /// The last step of every restore: makes the threads set their own attributes. That needs ptrace(2), so the restorer must have released them.
+    /// The last step of the restore of a saved job: makes the threads set their own attributes. That needs ptrace(2), so the restorer must have released them.
     /// Returns all that could not be restored.
     #[must_use]
     pub fn finish(&self) -> Vec<String> {
@@ -199,15 +197,12 @@ impl Group {
         self.lock().oom_scores.clone()
     }
 
-    /// [Asks](inside::ask) the processes before their dump. A guest at home is asked about Landlock, too: only there can it restrict itself.
-    #[must_use]
-    pub fn ask(&self, processes: &[i32]) -> BTreeMap<i32, Inside> {
-        inside::ask_with(processes, self.is_home, |pid| innermost_pid(pid) == Some(pid))
-    }
-
-    /// Takes note of what the processes have told: when they are stopped nobody can ask them.
-    pub fn know(&self, inside: BTreeMap<i32, Inside>) {
-        self.lock().inside = inside;
+    /// Gives the stopped processes their [`Twins`], which must last until the end of the dump. A guest can have Landlock rules only at home.
+    ///
+    /// # Errors
+    /// The image directory cannot be written.
+    pub fn start_twins(&self, processes: &[i32], dir: &Path) -> io::Result<Twins> {
+        Twins::for_dump(processes, self.is_home, dir)
     }
 
     /// Prepares what takes too long for the blackout. The processes still run.
@@ -304,9 +299,8 @@ impl Group {
     /// # Errors
     /// A file cannot be written.
     pub fn store_unstarted(&self, process: i32, dir: &Path) -> io::Result<bool> {
-        let state = self.lock();
-        self.store_unpatched(&state, &[process], dir)?;
-        Ok(self.not_carried(&state, process)?.iter().all(|(_, attribute)| !attribute.is_own()))
+        self.store_unpatched(&self.lock(), &[process], dir)?;
+        Ok(hexadecimal(process, "personality")? == 0 && !own::has_policy(process)?)
     }
 
     fn store_unpatched(&self, state: &State, processes: &[i32], dir: &Path) -> io::Result<()> {
@@ -329,18 +323,7 @@ impl Group {
         let mut found: Vec<(i32, Attribute)> = Vec::new();
         let filter = hexadecimal(process, "coredump_filter")?;
         found.extend((filter != COREDUMP_FILTER).then_some((process, Attribute::CoredumpFilter(filter))));
-        let exec_gain = state.inside.get(&process).map_or(0, |inside| inside.exec_gain);
-        found.extend((exec_gain != 0).then_some((process, Attribute::ExecGain(exec_gain))));
-        found.extend(own::memory_policy(process).map(|policy| (process, policy)));
-        // Threads have that of their process, unless one has called personality(2) itself.
-        let personality = Some(hexadecimal(process, "personality")?).filter(|personality| *personality != 0);
-        // A new thread has what the one that started it had. So mostly one look is enough.
-        let speculates = own::speculation(&text(process, "status")?).is_empty();
         for thread in threads(process)? {
-            if !speculates {
-                found.extend(own::speculation(&text(thread, "status")?).into_iter().map(|attribute| (thread, attribute)));
-            }
-            found.extend(personality.map(|personality| (thread, Attribute::Personality(personality))));
             let priority = sys::io_priority(thread).unwrap_or(0);
             found.extend((priority != 0).then_some((thread, Attribute::IoPriority(priority))));
             // Most nodes have had nothing to fit, and then no number is needed.

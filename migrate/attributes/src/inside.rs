@@ -1,13 +1,15 @@
 //! What a process has that the kernel tells only to itself, and that CRIU loses: it is asked during a short [visit](mosix_sys::visit).
 //!
 //! A visit restarts the timeouts of sockets. So the eligibility check asks only processes with a sign of such state: `no_new_privs`, a seccomp filter, a user
-//! with keys, or Wine. Root can set Landlock rules without any sign, so the others are asked just before their dump, which stops them anyway.
+//! with keys, or Wine. Root can set Landlock rules without any sign, and any thread can do so after the check. So CRIU asks each stopped thread
+//! again, by its [`Twins`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::thread::Builder;
 
 use libc::c_long;
@@ -21,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use crate::own::LIMIT;
 use crate::sys::{self, KEYCTL_DESCRIBE, KEYCTL_GET_KEYRING_ID, KEYCTL_READ, PR_GET_MDWE};
 
+/// In the image directory: see patch 0057 of CRIU.
+const TWINS_FILE: &str = "twins";
 /// Most keys that are named.
 const MAX_KEYS: usize = 8;
 /// Of a thread, a process and a session: `KEY_SPEC_*_KEYRING`.
@@ -48,20 +52,24 @@ pub struct Inside {
 /// Asks those processes that may have something to tell, each for some 100 us. Those that cannot be asked, because they end or are traced, are left out.
 #[must_use]
 pub fn ask(processes: &[i32]) -> BTreeMap<i32, Inside> {
-    ask_with(processes, false, |_| false)
+    ask_with(processes, false)
 }
 
-/// `may_enter`: their twins may be started in their PID namespace, where the processes can reach this node's files through them. All processes
-/// must then have the same one. `always` selects the processes that are asked without a sign.
-pub(crate) fn ask_with(processes: &[i32], may_enter: bool, always: fn(i32) -> bool) -> BTreeMap<i32, Inside> {
+/// Asks a process even if it shows no sign.
+#[must_use]
+pub fn ask_anyway(pid: i32) -> Option<Inside> {
+    ask_with(&[pid], true).remove(&pid)
+}
+
+fn ask_with(processes: &[i32], always: bool) -> BTreeMap<i32, Inside> {
     let mut twins = Twins::default();
     let mut ask = |pid: i32| {
         let identity = Identity::of(pid)?;
         let has_keys = twins.have_keys(&identity);
-        if !identity.is_restricted && !has_keys && !always(pid) {
+        if !identity.is_restricted && !has_keys && !always {
             return None;
         }
-        ask_one(pid, twins.of(pid, &identity, may_enter), has_keys).ok()
+        ask_one(pid, twins.of(pid, &identity, false), has_keys).ok()
     };
     processes.iter().filter_map(|pid| Some((*pid, ask(*pid)?))).collect()
 }
@@ -110,9 +118,9 @@ fn is_wine(pid: i32) -> bool {
     program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(mosix_sys::programs::WINE.as_bytes()))
 }
 
-/// Helpers with the users of the processes that are asked.
-#[derive(Default)]
-struct Twins {
+/// Helpers with the users of the processes that are asked. They are reaped when this is dropped.
+#[derive(Debug, Default)]
+pub struct Twins {
     /// Programs that have ended, by user, group and user namespace. A process may look into one of its own user, unless Landlock forbids it: a domain reaches only itself.
     ended: BTreeMap<[u32; 3], Option<i32>>,
     /// Whether a user has keys.
@@ -120,7 +128,19 @@ struct Twins {
 }
 
 impl Twins {
-    /// One for this process, if only Landlock can keep the two apart.
+    /// Names the twin of each process in the image directory. See [`Self::of`] for `may_enter`.
+    pub(crate) fn for_dump(processes: &[i32], may_enter: bool, dir: &Path) -> io::Result<Self> {
+        let mut twins = Self::default();
+        let pair = |pid: &i32| Some([innermost_pid(*pid)?, innermost_pid(twins.of(*pid, &Identity::of(*pid)?, may_enter)?)?]);
+        let pairs: Vec<u8> = processes.iter().filter_map(pair).flatten().flat_map(i32::to_ne_bytes).collect();
+        if !pairs.is_empty() {
+            std::fs::write(dir.join(TWINS_FILE), pairs)?;
+        }
+        Ok(twins)
+    }
+
+    /// One for this process, if only Landlock can keep the two apart. `may_enter`: it may be started in the PID namespace of the process, which
+    /// can reach this node's files through it. All processes must then have the same one.
     fn of(&mut self, pid: i32, identity: &Identity, may_enter: bool) -> Option<i32> {
         let is_nested = innermost_pid(pid) != Some(pid);
         if is_nested && !may_enter {

@@ -6,7 +6,7 @@
 //! | limits | CRIU | yes, but `RLIMIT_CPU` | from outside |
 //! | CPU affinity, I/O priority | [`store`](carried::store) | yes | from outside |
 //! | timer slack, `coredump_filter` | [`store`](carried::store) | no | from outside |
-//! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | [`store`](carried::store) | no | by the thread itself |
+//! | personality, memory policy, `PR_SET_MDWE`, protection against speculation | CRIU | no | by the thread itself |
 //! | CPU clocks | [`cpu_time`] | no | added by the process itself |
 //! | peak memory, and the usage of children | [`resource_usage`] | no | added by the process itself |
 //!

@@ -1,4 +1,5 @@
-//! Attributes that only a thread itself can set: it is made to run system calls ([`mosix_sys::visit`]).
+//! Attributes that only a thread itself can set: it is made to run system calls ([`mosix_sys::visit`]). CRIU's images have them, except in
+//! jobs that an older release has saved.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -83,43 +84,17 @@ fn parse_list(text: &str) -> Cpus {
     text.split(',').filter_map(range).flatten().collect()
 }
 
-/// The memory policy of a process, if it has one and this machine more than one NUMA node.
-pub(crate) fn memory_policy(process: i32) -> Option<Attribute> {
-    if online_nodes().iter().count() < 2 {
-        return None;
-    }
-    // Only the first mapping, that of the program: the kernel walks through all pages of each that is asked for.
+/// Whether a process with one thread has a memory policy, or has limited the speculation of the CPU.
+pub(crate) fn has_policy(process: i32) -> io::Result<bool> {
+    const LIMITED: [&str; 4] = ["thread mitigated", "thread force mitigated", "conditional disabled", "conditional force disabled"];
+    let status = mosix_sys::procfs::text(process, "status")?;
+    let is_limited = |name| mosix_sys::procfs::field(&status, name).is_some_and(|state| LIMITED.contains(&state));
+    // Only the first mapping, such as `00400000 bind:0 file=/bin/x`: the kernel walks through all pages of each that is read. Without NUMA the
+    // file is absent.
     let mut start = [0; 64];
-    let length = File::open(format!("/proc/{process}/numa_maps")).and_then(|mut file| file.read(&mut start)).ok()?;
-    parse_policy(&String::from_utf8_lossy(start.get(..length)?))
-}
-
-/// Of a line of `numa_maps`, such as `00400000 bind=static:0-1 file=/bin/x`.
-fn parse_policy(line: &str) -> Option<Attribute> {
-    /// In the order of `MPOL_*`.
-    const MODES: [&str; 7] = ["default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave"];
-    const FLAGS: [(&str, u32); 3] = [("static", 1 << 15), ("relative", 1 << 14), ("balancing", 1 << 13)];
-    let policy = line.split_once(' ')?.1;
-    let is_whole = |name: &&str| policy.strip_prefix(*name).is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '=', ' ', '\n']));
-    let (mode, name) = MODES.iter().enumerate().filter(|(_, name)| is_whole(name)).max_by_key(|(_, name)| name.len())?;
-    let rest = policy.get(name.len()..)?.split([' ', '\n']).next()?;
-    let (flags, nodes) = rest.split_once(':').unwrap_or((rest, ""));
-    let flags = FLAGS.iter().filter(|(name, _)| flags.contains(name)).fold(0, |all, (_, flag)| all | flag);
-    (mode > 0).then(|| Attribute::MemoryPolicy { mode: mode as u32 | flags, nodes: parse_list(nodes) })
-}
-
-/// What a thread does not let the CPU speculate on, by its `/proc/PID/status`.
-pub(crate) fn speculation(status: &str) -> Vec<Attribute> {
-    /// As `linux/prctl.h` numbers them.
-    const MISFEATURES: [(&str, u32); 2] = [("Speculation_Store_Bypass", 0), ("SpeculationIndirectBranch", 1)];
-    const CONTROLS: [(&str, u32); 4] =
-        [("thread mitigated", 4), ("thread force mitigated", 8), ("conditional disabled", 4), ("conditional force disabled", 8)];
-    let of_field = |(name, misfeature)| {
-        let state = mosix_sys::procfs::field(status, name)?;
-        let (_, control) = CONTROLS.iter().find(|(name, _)| *name == state)?;
-        Some(Attribute::Speculation { misfeature, control: *control })
-    };
-    MISFEATURES.into_iter().filter_map(of_field).collect()
+    let length = File::open(format!("/proc/{process}/numa_maps")).and_then(|mut file| file.read(&mut start)).unwrap_or(0);
+    let has_memory_policy = String::from_utf8_lossy(&start[..length]).split_whitespace().nth(1).is_some_and(|policy| policy != "default");
+    Ok(has_memory_policy || ["Speculation_Store_Bypass", "SpeculationIndirectBranch"].into_iter().any(is_limited))
 }
 
 #[cfg(test)]
@@ -149,7 +124,7 @@ pub(crate) mod tests {
         let policy = Attribute::MemoryPolicy { mode: 2, nodes: online_nodes().iter().take(1).collect() };
         let wanted = [Attribute::Personality(0x0004_0000), policy, Attribute::ExecGain(1)];
         let refused = set(pid, &wanted).unwrap();
-        assert!(refused.is_empty(), "{refused:?}");
+        assert!(refused.is_empty() && has_policy(pid).unwrap(), "{refused:?}");
         assert_eq!(mosix_sys::procfs::text(pid, "personality").unwrap().trim(), "00040000");
         assert_eq!(crate::inside::ask(&[pid])[&pid].exec_gain, 1);
         end(child);
@@ -158,22 +133,12 @@ pub(crate) mod tests {
     #[test]
     fn a_thread_stays_protected_against_speculation() {
         let (child, pid) = program("1");
-        let state = || speculation(&mosix_sys::procfs::text(pid, "status").unwrap());
-        let before = state();
+        let before = has_policy(pid).unwrap();
         let wanted = Attribute::Speculation { misfeature: 0, control: 4 };
         // Not every CPU lets threads choose.
         if set(pid, std::slice::from_ref(&wanted)).unwrap().is_empty() {
-            assert_eq!((before, state()), (vec![], vec![wanted]));
+            assert_eq!((before, has_policy(pid).unwrap()), (false, true));
         }
         end(child);
-    }
-
-    #[test]
-    fn policies_of_memory_are_read() {
-        let policy = |mode, nodes: &[usize]| Some(Attribute::MemoryPolicy { mode, nodes: nodes.iter().copied().collect() });
-        assert_eq!(parse_policy("00400000 default file=/bin/x mapped=1"), None);
-        assert_eq!(parse_policy("00400000 bind:0-1,3 file=/bin/x"), policy(2, &[0, 1, 3]));
-        assert_eq!(parse_policy("00400000 prefer (many)=static:1 anon=1"), policy(5 | 1 << 15, &[1]));
-        assert_eq!((parse_policy("00400000 local\n"), parse_policy("")), (policy(4, &[]), None));
     }
 }

@@ -81,7 +81,11 @@ const CONNECTED: Obstacle =
     lasting("the process has a connection to a Unix socket that does not move with it; it can move after closing that");
 
 /// CRIU's message for each obstacle.
-const OBSTACLES: [(&str, Obstacle); 15] = [
+const OBSTACLES: [(&str, Obstacle); 16] = [
+    (
+        "has Landlock rules",
+        lasting("a thread of the process has Landlock rules, which cannot be copied: it can move only without its sandbox"),
+    ),
     ("io_uring that is busy", transient("the process has an io_uring with operations in flight; try again")),
     ("io_uring that has a worker", lasting("the kernel has started a worker thread for an io_uring of the process")),
     ("io_uring that has something", lasting("the process has an io_uring with registered files, buffers or credentials")),

@@ -14,7 +14,7 @@ use crate::Criu;
 use crate::swrk::CriuError;
 
 /// The names of the patches, in their order.
-const NAMES: [&str; 47] = [
+const NAMES: [&str; 50] = [
     "mosix-kerndat",
     "mosix-no-breakpoints",
     "mosix-rlimits",
@@ -62,6 +62,9 @@ const NAMES: [&str; 47] = [
     "mosix-polled-ring",
     "mosix-untraced-root",
     "mosix-settings",
+    "mosix-policies",
+    "mosix-landlock",
+    "mosix-interrupted",
 ];
 
 /// Device, inode, size and time of change: another program at the same path differs in one of them.

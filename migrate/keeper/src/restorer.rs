@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow};
 use mosix_api::checkpoint::Checkpoint;
 use mosix_attributes::Cpus;
 use mosix_attributes::carried::{Group, Restored};
-use mosix_criu::images::{descriptors_of, processes_in};
+use mosix_criu::images::{descriptors_of, processes_in, resumed};
 use mosix_criu::log::missed_terminal;
 use mosix_criu::{Criu, CriuError, Reply, RestoreOptions, RestoreRequest, Stage};
 use nix::mount::{MsFlags, mount};
@@ -60,6 +60,7 @@ impl Restorer<'_> {
             let attributes = Group::at_home(Cpus::of(0)?);
             attributes.restore_code(&self.saved.processes, self.dir)?;
             let restored = attributes.restore(&self.saved.processes, self.dir).context("cannot read the saved attributes")?;
+            resumed::interrupt_calls(images.dir.path())?;
             commit()?;
             Ok(restored)
         };

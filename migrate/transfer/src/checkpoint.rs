@@ -25,13 +25,16 @@ use crate::{local_flush, remote_flush};
 /// Dumps the local processes that `members` lists into `dir`, and leaves them frozen, which they may also be after an error.
 pub fn dump(dir: &Path, members: &dyn Fn() -> Vec<i32>, attributes: &Group, dumper: &mut dyn Dumper) -> Result<()> {
     let live_state = inspect_running(&members(), attributes, || ())?;
+    let mut twins = None;
     dumper.dump(&options(), &mut |stage| {
         if !matches!(stage, DumpStage::Stopped) {
             return Ok(());
         }
         FailPoint::Stopped.reach();
+        twins = Some(attributes.start_twins(&members(), dir).map_err(|error| error.to_string())?);
         members().into_iter().try_for_each(|pid| mappings::check(pid, None, Purpose::Checkpoint)).map_err(|error| error.to_string())
     })?;
+    drop(twins);
     FailPoint::Dumped.reach();
     remote_flush::flush(&members())?;
     attributes.store(&members(), dir).context("cannot store the attributes of the process")?;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use mosix_attributes::carried::Group;
+use mosix_attributes::inside;
 use mosix_attributes::oom::{self, OwnScores};
 use mosix_eligibility::eligible::restraints;
 use mosix_stub::stub_image::is_stub;
@@ -25,12 +26,11 @@ pub(crate) fn inspect_running<T>(pids: &[i32], attributes: &Group, brake: impl F
     drop(brake);
     let live_state = LiveState { limited: CpuLimited::among(pids)?, oom_scores: attributes.oom_scores() };
     let programs: Vec<i32> = pids.iter().copied().filter(|pid| !is_stub(*pid)).collect();
-    let inside = attributes.ask(&programs);
+    let inside = inside::ask(&programs);
     attributes.make_room(pids);
     if let Some(why) = inside.values().flat_map(restraints).next() {
         bail!("{why}");
     }
-    attributes.know(inside);
     Ok(live_state)
 }
 

@@ -213,7 +213,7 @@ pub fn send(
         let (trusted, flags, live_state) = Default::default();
         let mut stages =
             Stages { state, inputs: &inputs, dir: &dir, pid, attributes: &attributes, far, record, trusted, flags, live_state };
-        dump(dumper, (pid, &dir), &inputs.options(options()), |stage| {
+        dump(dumper, (&dir, pid, &attributes), &inputs.options(options()), |stage| {
             drop(brake.take());
             stages.at(stage, scope, check, announce)
         })?;
@@ -243,7 +243,7 @@ fn send_images(
         announce(Sent { since, record });
         Ok(())
     };
-    dump(dumper, (pid, dir), &options(), |stage| match stage {
+    dump(dumper, (dir, pid, attributes), &options(), |stage| match stage {
         DumpStage::Ready => {
             check.beforehand()?;
             live_state = inspect_running(&with_orphans(pid)?, attributes, || ())?;
@@ -275,12 +275,12 @@ fn store_stopped(pids: &[i32], attributes: &Group, dir: &Path) -> Result<()> {
 /// Runs the dump. If `on_stage` cancels it, returns that error, of which the dumper only knows the text.
 fn dump(
     dumper: &mut dyn Dumper,
-    (pid, dir): (i32, &Path),
+    (dir, pid, attributes): (&Path, i32, &Group),
     options: &DumpOptions<'_>,
     mut on_stage: impl FnMut(DumpStage) -> Result<()>,
 ) -> Result<()> {
     let objects = mosix_shm::departure::list(&with_orphans(pid)?, dir)?;
-    let hold = Hold::find(pid);
+    let (hold, mut twins) = (Hold::find(pid), None);
     let mut on_stage = |stage| {
         match stage {
             DumpStage::Ready => FailPoint::Copied.reach(),
@@ -290,7 +290,9 @@ fn dump(
                 if let Some(hold) = &hold {
                     hold.release_stopped();
                 }
-                objects.check(&with_orphans(pid)?)?;
+                let pids = with_orphans(pid)?;
+                objects.check(&pids)?;
+                twins = Some(attributes.start_twins(&pids, dir)?);
             }
             DumpStage::Held { .. } => FailPoint::Dumped.reach(),
         }
@@ -298,6 +300,7 @@ fn dump(
     };
     let mut veto = None;
     let dumped = dumper.dump(options, &mut |stage| on_stage(stage).map_err(|error| format!("{:#}", veto.get_or_insert(error))));
+    drop(twins);
     dumped.map_err(|error| veto.unwrap_or(error))
 }
 

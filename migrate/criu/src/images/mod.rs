@@ -5,7 +5,7 @@
 //! they are changed. On top of it: [`pagemap`] reads and writes page maps and merges our own list of pages into CRIU's,
 //! [`parent`] writes the parent folder of a skeleton, [`external`] prepares files that others provide, [`unnamed`] those that may still get a name, [`sockets`] puts new Unix sockets in the place of old
 //! ones, [`tcp`] sets the clocks of connections, [`verify`] tells the destination what came of its regions, [`terminals`] which terminals there are,
-//! [`seccomp`] what filters do, [`signals`] what was sent and not taken. [`calls`] has waits begin again. [`restarts`] tells which they were. [`open_files`] gives limits back that a dump had raised. [`orphans`] has a copy outlive
+//! [`seccomp`] what filters do, [`signals`] what was sent and not taken. [`calls`] has waits begin again. [`restarts`] tells which they were, and [`resumed`] lets a signal end them. [`open_files`] gives limits back that a dump had raised. [`orphans`] has a copy outlive
 //! the process that restored it, and [`cpu_time`] its limit on CPU time go on. [`reserve`] keeps it from
 //! claiming memory that it never uses. [`written`] lets it find files larger than they were. [`fpu`] fits its registers to the CPU, and `partial` completes
 //! calls that were partly done. [`oom`] gives it its own `oom_score_adj`, [`mapped`] other paths for its libraries, and [`shared`] for its semaphores. [`far`] adds pages that a pager had.
@@ -34,6 +34,7 @@ mod records;
 pub mod renamed;
 pub mod reserve;
 mod restarts;
+pub mod resumed;
 pub mod seccomp;
 pub mod shared;
 pub mod signals;

@@ -1,4 +1,4 @@
-//! Dumps with real CRIU: the machine's configuration of CRIU does not apply, and a dump that fails shortens no write.
+//! Dumps with real CRIU: the machine's configuration of CRIU does not apply, a dump that fails shortens no write, and a restore loses no signal.
 //!
 //! Needs root, CRIU and cgroup v2; says `skipped: why` otherwise.
 
@@ -11,7 +11,9 @@ use std::time::Duration;
 use crate::bed;
 use crate::bed::DEADLINE;
 use mosix_criu::freezer::{Freezer, Moment, dump_and_hold};
-use mosix_criu::{Criu, DumpOptions, DumpRequest};
+use mosix_criu::images::resumed;
+use mosix_criu::{Criu, DumpOptions, DumpRequest, Reply, RestoreOptions, RestoreRequest, Stage};
+use mosix_sys::sys::{self, End, Stop};
 
 #[test]
 fn configuration_files_are_not_read() {
@@ -68,4 +70,30 @@ fn a_failure_of_criu_shortens_no_write() {
     let Some(criu) = bed::patched() else { return };
     // CRIU cannot dump a userfaultfd.
     expect_whole_write(&criu, "syscall(323, 1) > 0 or die;", |_| false, "CRIU could not dump");
+}
+
+#[test]
+fn a_signal_during_the_restore_ends_the_call_that_is_repeated() {
+    let Some(criu) = bed::patched() else { return };
+    // pause(2) is 34. The alarm ends a process that waits on.
+    let mut command = Command::new("setsid");
+    command.args(["perl", "-e", "$SIG{USR1} = sub {}; alarm 60; syscall(34); exit 7"]);
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let (pid, images) = (child.id().cast_signed(), tempfile::tempdir().unwrap());
+    while !mosix_sys::procfs::text(pid, "syscall").unwrap().starts_with("34 ") {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let request = DumpRequest { pid, images_dir: images.path(), external: &[], shell_job: false };
+    criu.dump(&request, &DumpOptions::default(), DEADLINE, &mut |_| Reply::Continue).unwrap();
+    child.kill().and_then(|()| child.wait()).unwrap();
+    let request = RestoreRequest { images_dir: images.path(), inherit: &[], terminal: None, shell_job: false };
+    let mut signal = |stage| {
+        if stage == Stage::PostRestore {
+            resumed::interrupt_calls(images.path()).unwrap();
+            sys::kill(pid, libc::SIGUSR1).unwrap();
+        }
+        Reply::Continue
+    };
+    criu.restore(&request, &RestoreOptions::default(), DEADLINE, &mut signal).unwrap();
+    assert_eq!(sys::wait(pid, true).unwrap(), Some((pid, Stop::Ended(End::Exited(7)))));
 }

@@ -25,7 +25,7 @@ use super::roles;
 use super::setup::setup;
 use crate::files::homecoming::Return;
 use crate::network::namespace::Network;
-use crate::processes::attributes::OwnAttributes;
+use crate::processes::attributes;
 use crate::processes::origin::Origin;
 use crate::seat::{self, Job, Seat};
 use crate::task::{Event, GuestTask};
@@ -78,7 +78,6 @@ pub(crate) struct Arrival {
     key: Option<u64>,
     /// Set while a process returns home.
     returning: Option<Return>,
-    own_attributes: OwnAttributes,
     /// Home has cancelled the move, and will not ask what became of the copy.
     is_aborted: bool,
     /// Why the move has failed. The state machine keeps only the text.
@@ -100,7 +99,6 @@ impl Arrival {
             filling: Filling::default(),
             trees,
             returning: None,
-            own_attributes: OwnAttributes::default(),
             is_aborted: false,
             error: FirstError::default(),
         }
@@ -360,10 +358,9 @@ impl GuestTask {
         if !arrival.precedes_program {
             group.info.borrow_mut().needs.record_programs();
         }
-        arrival.own_attributes = match OwnAttributes::restore_others(group, arrival.body.images_dir().to_owned()).await {
-            Ok(own) => own,
-            Err(error) => return self.restore_failed(classify(&error)).await,
-        };
+        if let Err(error) = attributes::restore(group, arrival.body.images_dir().to_owned()).await {
+            return self.restore_failed(classify(&error)).await;
+        }
         group.info.borrow_mut().needs.set_shown(group.attributes.shown_features());
         let held = arrival.returning.as_mut().map_or(Ok(()), |returning| returning.hold_for_locks(&group.freezer));
         match held {
@@ -390,7 +387,6 @@ impl GuestTask {
         }
         self.group.set_running();
         files::discard(self.arrival.body.images_dir());
-        std::mem::take(&mut self.arrival.own_attributes).set(self.group.id());
         self.placeholders.reattach();
         self.step(On::Started).await;
         self.arrival.filling.set_running();

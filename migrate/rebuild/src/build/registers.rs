@@ -4,8 +4,8 @@ use std::arch::x86_64::__cpuid_count;
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
-use libc::user_regs_struct;
 use mosix_criu::images::messages::{UserX86Fpregs, UserX86Regs};
+use mosix_criu::images::resumed;
 use mosix_sys::sys;
 
 /// Register sets, from elf.h.
@@ -20,23 +20,9 @@ const PROTECTION_KEYS: u64 = 1 << 9;
 /// AVX, and the three of AVX-512.
 const COMPONENTS: [u32; 4] = [2, 5, 6, 7];
 
-fn general(saved: &UserX86Regs) -> user_regs_struct {
-    let UserX86Regs { r15, r14, r13, r12, r11, r10, r9, r8, cs, ss, fs_base, gs_base, ds, es, fs, gs, .. } = *saved;
-    let UserX86Regs { bp: rbp, bx: rbx, ax: rax, cx: rcx, dx: rdx, si: rsi, di: rdi, .. } = *saved;
-    let UserX86Regs { orig_ax: orig_rax, ip: rip, flags: eflags, sp: rsp, .. } = *saved;
-    #[rustfmt::skip]
-    let registers = user_regs_struct {
-        r15, r14, r13, r12, rbp, rbx, r11, r10, r9, r8, rax, rcx, rdx, rsi, rdi, orig_rax, rip, cs, eflags, rsp, ss, fs_base, gs_base, ds, es, fs, gs,
-    };
-    registers
-}
-
-/// Sets the general registers of a thread whose memory and descriptors are complete. CRIU has rewound the system call in which it was stopped.
-/// `blocked` is its signal mask.
+/// Sets the general registers of a thread whose memory and descriptors are complete. `blocked` is its signal mask.
 pub(super) fn set_general(tid: i32, saved: &UserX86Regs, blocked: u64) -> Result<()> {
-    let saved = general(saved);
-    let rewound = user_regs_struct { orig_rax: u64::MAX, ..saved };
-    Ok(sys::set_registers(tid, if saved.orig_rax == u64::MAX { rewound } else { mosix_sys::waits::interruptible(tid, rewound, blocked) })?)
+    Ok(sys::set_registers(tid, resumed::registers(tid, saved, blocked))?)
 }
 
 /// Sets the floating-point and vector registers, which injected calls do not change.

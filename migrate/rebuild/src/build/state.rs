@@ -51,6 +51,16 @@ pub(super) fn set_thread(thread: &mut Thread, process: &Process, core: &Core) ->
     if let Some(rseq) = wanted.rseq_entry.filter(|rseq| rseq.rseq_abi_pointer != 0) {
         thread.queue(syscall!(SYS_rseq, rseq.rseq_abi_pointer, rseq.rseq_abi_size, 0, rseq.signature))?;
     }
+    // As in patch 0056 of CRIU, this machine may lack the nodes or the controls.
+    if let Some(mode) = wanted.memory_mode {
+        let nodes = thread.words(&wanted.memory_nodes);
+        let _ = thread.try_call(syscall!(SYS_set_mempolicy, mode, nodes, wanted.memory_nodes.len() * 64 + 1))?;
+    }
+    for (misfeature, control) in [wanted.store_bypass, wanted.indirect_branch].into_iter().enumerate() {
+        if let Some(control) = control {
+            let _ = thread.try_call(syscall!(SYS_prctl, libc::PR_SET_SPECULATION_CTRL, misfeature, control, 0, 0))?;
+        }
+    }
     thread.flush()?;
     registers::set_fpu(thread.tid(), &core.cpu.fpregs)
 }

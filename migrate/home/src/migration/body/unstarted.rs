@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use mosix_api::control::Downtime;
-use mosix_attributes::inside::Inside;
+use mosix_attributes::inside::{self, Inside};
 use mosix_criu::freezer::Freezer;
 use mosix_files::trees::reopened;
 use mosix_protocol::agent::Carried;
@@ -36,7 +36,7 @@ impl Body {
     /// CRIU must move the process.
     pub(crate) fn describe(&self, dir: &Path) -> Result<(Exec, Unstarted)> {
         let (pid, exec) = (self.pid, Exec::capture(&self.plan)?);
-        ensure!(self.attributes.ask(&[pid]).get(&pid) == Some(&Inside::default()), "it has keys, or has restricted itself");
+        ensure!(inside::ask_anyway(pid) == Some(Inside::default()), "it has keys, or has restricted itself");
         remote_flush::flush(&[pid])?;
         files::make_dir(dir)?;
         let store = || {

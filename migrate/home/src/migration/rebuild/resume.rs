@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use mosix_api::stored::layout::Descriptor;
 use mosix_attributes::Attribute;
-use mosix_attributes::carried::{Group, Restored};
+use mosix_attributes::carried::Group;
 use mosix_attributes::resource_usage::Ancestors;
 use mosix_commit::DestinationEvent as On;
 use mosix_eligibility::eligible::{Channel, ChannelKind};
@@ -38,7 +38,6 @@ struct Handoff {
     /// Changes to the stubs that the guest has not got yet.
     settings: Vec<(i32, Vec<Attribute>)>,
     attributes: Group,
-    restored: Restored,
     ancestors: Ancestors,
 }
 
@@ -54,8 +53,9 @@ impl Hooks for Handoff {
 
     fn before_resume(&mut self) -> Vec<(i32, SigInfo)> {
         self.pids.iter().copied().for_each(mosix_sys::procfs::remove_overlays);
-        let lost = |error| Restored { refused: vec![format!("its attributes are lost: {error}")], ..Restored::default() };
-        self.restored = self.attributes.restore(&self.pids, self.images.path()).unwrap_or_else(lost);
+        let restored = self.attributes.restore(&self.pids, self.images.path());
+        let refused = restored.map_or_else(|error| vec![format!("its attributes are lost: {error}")], |restored| restored.refused);
+        refused.iter().for_each(|why| tracing::warn!("a rebuilt process: {why}"));
         self.ancestors.credit_rebuilt(self.attributes.take_earlier_usage(&[])).iter().for_each(|why| tracing::warn!("{why}"));
         let queued = self.signal_queue.take().into_iter().filter_map(|(pid, event)| match event {
             StubEvent::Signal { signo, code, sender_pid, sender_uid, value } => {
@@ -70,7 +70,6 @@ impl Hooks for Handoff {
 impl Handoff {
     /// Sets what needs ptrace, and so has had to wait until the processes were detached.
     fn finish(&self) {
-        self.restored.finish().iter().for_each(|why| tracing::warn!("a rebuilt process: {why}"));
         for (pid, changes) in &self.settings {
             self.attributes.change(*pid, *pid, changes);
         }
@@ -166,7 +165,6 @@ impl DeputyTask {
             signal_queue: self.members.signal_queue().clone(),
             settings: pids.iter().map(|pid| (*pid, self.home.mirrors.unconfirmed(*pid))).collect(),
             attributes: Group::at_home(free_cpus()),
-            restored: Restored::default(),
             ancestors: self.ancestors(),
             pids,
         })
