@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -32,12 +32,18 @@ fn configuration_files_are_not_read() {
     expect_whole_write(&criu, "", |moment| moment == Moment::Stopped, "vetoed");
 }
 
+fn cgroup_root() -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/mounts").unwrap();
+    let root = mounts.lines().find_map(|line| line.strip_prefix("cgroup2 ")?.split(' ').next());
+    if root.is_none() {
+        println!("skipped: no cgroup v2");
+    }
+    root.map(PathBuf::from)
+}
+
 /// Dumps a process that waits in a long write, expects an error with `words`, and then the whole write.
 fn expect_whole_write(criu: &Criu, prelude: &str, veto: fn(Moment) -> bool, words: &str) {
-    let mounts = fs::read_to_string("/proc/mounts").unwrap();
-    let Some(root) = mounts.lines().find_map(|line| line.strip_prefix("cgroup2 ")?.split(' ').next()) else {
-        return println!("skipped: no cgroup v2");
-    };
+    let Some(root) = cgroup_root() else { return };
     let program = format!("{prelude} exit(syswrite(STDOUT, 'x' x 1000000) == 1000000 ? 0 : 1)");
     let mut command = Command::new("setsid");
     let child = command.args(["perl", "-e", &program]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
@@ -46,7 +52,7 @@ fn expect_whole_write(criu: &Criu, prelude: &str, veto: fn(Moment) -> bool, word
         std::thread::sleep(Duration::from_millis(1));
     }
     mosix_sys::partial::make_room(pid).unwrap();
-    let (images, freezer) = (tempfile::tempdir().unwrap(), Freezer::create(Path::new(root).join(format!("mosix-test-{pid}"))).unwrap());
+    let (images, freezer) = (tempfile::tempdir().unwrap(), Freezer::create(root.join(format!("mosix-test-{pid}"))).unwrap());
     freezer.enter(pid).unwrap();
     let request = DumpRequest { pid, images_dir: images.path(), external: &[], shell_job: false };
     let mut beside = |moment| if veto(moment) { Err("vetoed".to_owned()) } else { Ok(()) };
@@ -96,4 +102,33 @@ fn a_signal_during_the_restore_ends_the_call_that_is_repeated() {
     };
     criu.restore(&request, &RestoreOptions::default(), DEADLINE, &mut signal).unwrap();
     assert_eq!(sys::wait(pid, true).unwrap(), Some((pid, Stop::Ended(End::Exited(7)))));
+}
+
+/// A tracer that detaches from a stopped process wakes it, and it needs a CPU to stop again. CRIU must not let it run then.
+#[test]
+fn a_stopped_process_that_waits_for_a_cpu_is_seized() {
+    let Some((criu, root)) = bed::patched().and_then(|criu| Some((criu, cgroup_root()?))) else { return };
+    let cpu = mosix_sys::Cpus::of(0).unwrap().iter().next().unwrap().to_string();
+    let start = |words: &[&str]| {
+        let mut command = Command::new("taskset");
+        command.args(["-c", &cpu]).args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    };
+    let sleeper = start(&["chrt", "--batch", "0", "setsid", "sleep", "1000"]);
+    let pid = sleeper.id().cast_signed();
+    while mosix_sys::procfs::text(pid, "comm").unwrap() != "sleep\n" {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let (images, freezer) = (tempfile::tempdir().unwrap(), Freezer::create(root.join(format!("mosix-test-{pid}"))).unwrap());
+    freezer.enter(pid).unwrap();
+    sys::kill(pid, libc::SIGSTOP).unwrap();
+    let rival = start(&["timeout", "--foreground", "60", "yes"]);
+    let request = DumpRequest { pid, images_dir: images.path(), external: &[], shell_job: false };
+    let mut veto = |moment| if moment == Moment::Stopped { Err("vetoed".to_owned()) } else { Ok(()) };
+    let mut dump = |_| dump_and_hold(&criu, &request, &DumpOptions::default(), &freezer, &[], DEADLINE, &mut veto).unwrap_err().to_string();
+    let failure = (0..10).map(&mut dump).find(|error| !error.contains("vetoed"));
+    for (mut child, signal) in [(rival, libc::SIGTERM), (sleeper, libc::SIGKILL)] {
+        sys::kill(child.id().cast_signed(), signal).and_then(|()| child.wait()).unwrap();
+    }
+    freezer.remove();
+    assert_eq!(failure, None);
 }
