@@ -43,7 +43,10 @@ int main(void) {
         pthread_join(threads[index], &result);
         printf("thread %ld\n", (long)result);
     }
+#ifdef __GLIBC__
+    /* A musl program that calls this stays at home: no patch would reach the library. */
     printf("library %d\n", dlopen("libm.so.6", RTLD_NOW) != NULL);
+#endif
     int status;
     if (fork() == 0) _exit(descend(1800) / 100);
     wait(&status);

@@ -49,10 +49,11 @@ fn a_call_that_takes_too_long_is_left_behind() {
     assert!(child.wait().unwrap().success(), "it goes on as if nothing had been");
 }
 
-/// Waits in epoll_wait(2), which the kernel does not restart, and ends well if its time is over.
+/// Waits in epoll_wait(2), which the kernel does not restart, and ends well when its input is closed.
 fn waiter() -> Child {
-    let program = r#"my $all = syscall(291, 0); my $event = "\0" x 12; exit(syscall(232, $all, $event, 1, 700) == 0 ? 0 : 1)"#;
-    let child = Command::new("perl").args(["-e", program]).spawn().expect("perl(1)");
+    let program = r#"my $all = syscall(291, 0); my $event = "\0" x 12; syscall(233, $all, 1, 0, $event);
+        exit(syscall(232, $all, $event, 1, 600_000) == 1 ? 0 : 1)"#;
+    let child = Command::new("perl").args(["-e", program]).stdin(std::process::Stdio::piped()).spawn().expect("perl(1)");
     let call = || std::fs::read_to_string(format!("/proc/{}/syscall", child.id())).unwrap_or_default();
     while !call().starts_with("232 ") {
         std::thread::sleep(Duration::from_millis(1));
